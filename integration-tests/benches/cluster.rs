@@ -120,6 +120,7 @@ impl Bench {
         for _ in 0..ROUNDS {
             started.push(together(&client, &cache, TOGETHER).await);
             for pod in cache.list::<Pod>().iter().take(KILLED) {
+                tokio::time::sleep(SETTLE / 20).await; // the one before it starts again
                 noticed.push(killed(&cache, pod).await);
             }
             for pod in cache.list::<Pod>() {
@@ -247,7 +248,11 @@ async fn killed(cache: &Cache, pod: &Pod) -> Duration {
     let processes = std::fs::read_to_string(groups[0].join("cgroup.procs")).unwrap();
     let began = Instant::now();
     for pid in processes.lines() {
-        run("kill", &["-9", pid]);
+        nix::sys::signal::kill(
+            nix::unistd::Pid::from_raw(pid.parse().unwrap()),
+            nix::sys::signal::SIGKILL,
+        )
+        .unwrap();
     }
     let noticed = |status: ContainerStatus| {
         status.restart_count > 0 || status.state.is_some_and(|state| state.running.is_none())

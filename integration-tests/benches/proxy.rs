@@ -23,7 +23,7 @@ use tokio::runtime::Runtime;
 /// Endpoints of each Service.
 const ENDPOINTS: usize = 5;
 /// Changes that are measured, and those that are made while other clients ask.
-const CHANGES: usize = 50;
+const CHANGES: usize = 200;
 const DISTURBANCES: usize = 1000;
 const PODS: [Ipv4Addr; 2] = [Ipv4Addr::new(10, 244, 0, 1), Ipv4Addr::new(10, 244, 0, 2)];
 const OTHERS: Ipv4Addr = Ipv4Addr::new(10, 245, 0, 0);
@@ -152,7 +152,7 @@ impl Bench {
             std::thread::sleep(Duration::from_millis(5));
         }
         lags.sort_unstable_by(f64::total_cmp);
-        (lags[CHANGES / 2], lags[CHANGES * 99 / 100])
+        (lags[CHANGES / 2], lags[CHANGES * 99 / 100 - 1])
     }
 
     /// How many connections to a Service that nobody changes were lost, of how many, while others change.
@@ -231,6 +231,8 @@ fn main() {
     // More connections than the kernel remembers are dropped, whoever leads them.
     let time_wait = "/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_time_wait";
     std::fs::write(time_wait, "1").unwrap();
+    // A pod that remembers a closed connection passes over the next one from that port, if it was made to another address.
+    std::fs::write("/proc/sys/net/ipv4/tcp_max_tw_buckets", "0").unwrap();
     for pod in PODS {
         run(&format!("ip addr add {pod}/32 dev lo"));
         serve(pod);

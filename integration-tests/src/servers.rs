@@ -109,7 +109,8 @@ impl Servers {
         let pki = |file: &str| self.dir.path().join("pki").join(file).display().to_string();
         let mut settings = vec![
             format!("listen={}", self.address(at)),
-            format!("store.endpoints=http://127.0.0.1:{}", self.ports[0]),
+            // Nobody answers at the first.
+            format!("store.endpoints=http://127.0.0.1:1,http://127.0.0.1:{}", self.ports[0]),
             format!("tokens.key={}", pki("sa.key")),
         ];
         for side in ["tls", "node"] {
@@ -264,7 +265,7 @@ impl Target {
             let (link, connection) = builder.handshake(TokioIo::new(self.dial().await?)).await?;
             // Its end is seen by whoever asks next.
             tokio::spawn(connection);
-            Ok(Rest { address: self.address.clone(), link })
+            Ok(Rest { address: self.address.clone(), link, headers: hyper::HeaderMap::new() })
         };
         tokio::time::timeout(ANSWER_TIMEOUT, made).await.context("no connection in time")?
     }
@@ -275,9 +276,18 @@ impl Target {
 pub struct Rest {
     address: String,
     link: SendRequest<Full<Bytes>>,
+    headers: hyper::HeaderMap,
 }
 
 impl Rest {
+    /// The same with one more header in each request.
+    #[must_use]
+    pub fn with(&self, name: &'static str, value: &'static str) -> Self {
+        let mut other = self.clone();
+        other.headers.append(name, hyper::header::HeaderValue::from_static(value));
+        other
+    }
+
     /// Sends a request; the answer's body is still to be read.
     ///
     /// # Errors
@@ -292,11 +302,12 @@ impl Rest {
             Method::PATCH => "application/merge-patch+json",
             _ => "application/json",
         };
-        let request = Request::builder()
+        let mut request = Request::builder()
             .method(method)
             .uri(format!("https://{}{path}", self.address))
             .header("content-type", content)
             .body(Full::new(body.into()))?;
+        request.headers_mut().extend(self.headers.clone());
         let mut link = self.link.clone();
         let answer = async {
             link.ready().await?;

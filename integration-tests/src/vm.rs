@@ -38,6 +38,7 @@ const PROGRAMS: &[&str] = &[
     "/usr/bin/containerd",
     "/usr/bin/containerd-shim-runc-v2",
     "/usr/sbin/runc",
+    "/usr/bin/crun",
     "/usr/sbin/nft",
     "/usr/sbin/ip",
 ];

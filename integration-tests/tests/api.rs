@@ -3,5 +3,6 @@
 
 mod control_plane;
 mod extensions;
+mod hostile;
 mod operator;
 mod placement;

@@ -27,7 +27,7 @@ const WRITES_BETWEEN: usize = 40;
 /// Connections of each kind that say half of what they should.
 const HALVES: usize = 60;
 /// Watches that see nothing, and watches whose client does not read (`SLOW=1000` for more of them).
-const IDLE: usize = 1000;
+const IDLE: usize = 10_000;
 const SLOW: usize = 100;
 /// What the slow ones miss: so many objects of that size.
 const LARGE: usize = 100;

@@ -137,20 +137,28 @@ async fn inside() -> anyhow::Result<()> {
     power::leaves_nothing(&cluster)
 }
 
-/// Pods have what they ask for and no more, by the kernel's word.
-async fn limits(seen: &Seen) -> anyhow::Result<()> {
+async fn of_each_class(seen: &Seen) -> anyhow::Result<()> {
     ensure!(Path::new("/sys/fs/cgroup/cgroup.controllers").exists(), "not cgroup v2");
     let fixed = json!({"cpu": "500m", "memory": "64Mi"});
     let sleep = &["/demo", "sleep", "600"];
     let guaranteed = pod("guaranteed", &json!({"requests": fixed, "limits": fixed}), sleep);
     let burstable = json!({"requests": {"cpu": "250m"}, "limits": {"memory": "48Mi"}});
     seen.create::<Pod>(guaranteed).await?;
-    seen.create::<Pod>(pod("burstable", &burstable, sleep)).await?;
+    // crun refuses machines that have both kinds of cgroups, so it is tried here.
+    let class = json!({"metadata": {"name": "crun"}, "handler": "crun"});
+    seen.create::<k8s_openapi::api::node::v1::RuntimeClass>(class).await?;
+    let mut burstable = pod("burstable", &burstable, sleep);
+    burstable["spec"]["runtimeClassName"] = "crun".into();
+    seen.create::<Pod>(burstable).await?;
     seen.create::<Pod>(pod("besteffort", &json!({}), sleep)).await?;
     let greedy =
         pod("greedy", &json!({"limits": {"memory": "32Mi"}}), &["/demo", "cat", "/dev/zero"]);
-    seen.create::<Pod>(greedy).await?;
+    seen.create::<Pod>(greedy).await
+}
 
+/// Pods have what they ask for and no more, by the kernel's word.
+async fn limits(seen: &Seen) -> anyhow::Result<()> {
+    of_each_class(seen).await?;
     // Of the pod's group and of the container's in it: time of a core, its share, memory.
     for (name, class, max, weight, memory) in [
         ("guaranteed", "/pod", "50000 100000", Some("20"), 64 * MIB),

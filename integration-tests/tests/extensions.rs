@@ -8,8 +8,7 @@ use std::time::{Duration, Instant};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use daemon::call::Callee;
-use daemon::tls::{ClientTls, ServerTls};
+use daemon::tls::ServerTls;
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper::{Method, Request, Response};
@@ -17,8 +16,6 @@ use integration_tests::members::soon;
 use integration_tests::servers::{Events, Rest, Servers};
 use integration_tests::{machine, program};
 use serde_json::{Value, json};
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
@@ -475,59 +472,4 @@ async fn other_servers_answer_for_their_groups() {
         Ok(())
     };
     soon("both say that they are there", said).await.unwrap();
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_connection_to_a_pod_goes_on_in_another_protocol() {
-    let stage = Stage::set().await;
-    let pods = "/api/v1/namespaces/default/pods";
-    let account =
-        json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "default"}});
-    stage.create("/api/v1/namespaces/default/serviceaccounts", account).await;
-    let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p"},
-        "spec": {"containers": [{"name": "c", "image": "i"}]}});
-    stage.create(pods, pod).await;
-    let mut pod = stage.get(&format!("{pods}/p")).await.1;
-    pod["status"]["podIPs"] = json!([{"ip": "127.0.0.1"}]);
-    pod["status"]["podIP"] = "127.0.0.1".into();
-    assert_eq!(stage.ask(Method::PUT, &format!("{pods}/p/status"), &pod).await.0, 200);
-
-    // What the pod would run: it speaks first, and says everything back.
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let port = listener.local_addr().unwrap().port();
-    tokio::spawn(async move {
-        let (mut stream, _) = listener.accept().await.unwrap();
-        let asked = until(&mut stream, "\r\n\r\n").await.to_lowercase();
-        assert!(asked.starts_with("get /chat?to=you http/1.1"), "{asked}");
-        assert!(asked.contains("upgrade: chat") && !asked.contains("authorization"), "{asked}");
-        let switch =
-            "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: chat\r\n\r\nwho?";
-        stream.write_all(switch.as_bytes()).await.unwrap();
-        let (mut from, mut to) = stream.split();
-        tokio::io::copy(&mut from, &mut to).await.unwrap();
-    });
-
-    let (cert, key) = (stage.file("admin.crt"), stage.file("admin.key"));
-    let tls =
-        ClientTls { ca: stage.file("ca.crt"), identity: Some((cert, key)), server_name: None };
-    let url = format!("https://{}", stage.servers.address(0));
-    let server = Callee { url: &url, address: None, tls: Some(&tls), unproved: false };
-    let mut stream = server.connect().await.unwrap();
-    let ask = format!(
-        "GET {pods}/p:{port}/proxy/chat?to=you HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nUpgrade: chat\r\n\r\n"
-    );
-    stream.write_all(ask.as_bytes()).await.unwrap();
-    let answer = until(&mut stream, "who?").await;
-    assert!(answer.starts_with("HTTP/1.1 101 "), "{answer}");
-    stream.write_all(b"me!").await.unwrap();
-    assert_eq!(until(&mut stream, "me!").await, "me!");
-}
-
-/// What is read up to an end.
-async fn until(stream: &mut (impl AsyncRead + Unpin), end: &str) -> String {
-    let mut text = String::new();
-    while !text.ends_with(end) {
-        text.push(char::from(stream.read_u8().await.unwrap()));
-    }
-    text
 }

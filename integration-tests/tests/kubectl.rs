@@ -1,7 +1,7 @@
 //! A cluster as a person at a terminal meets it: through `ironclad`'s own commands, and through kubectl's streams.
 #![allow(clippy::disallowed_methods)] // a test as a whole
 
-mod registry;
+pub(crate) mod registry;
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::{Path, PathBuf};

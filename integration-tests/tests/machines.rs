@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use client::transport::Kind;
+use integration_tests::members::soon;
 use integration_tests::neighbour::Neighbour;
 use integration_tests::{Cluster, Seen, machine, name, program};
 use k8s_openapi::api::apps::v1::DaemonSet;
@@ -15,6 +16,7 @@ use k8s_openapi::api::rbac::v1::ClusterRoleBinding;
 use libtest_mimic::Trial;
 use serde_json::{Value, json};
 
+mod cut_off;
 mod families;
 
 /// The networks of the machines that join, by node and port: on each the first machine is .1 and the other .2. Its own address
@@ -34,6 +36,7 @@ pub(crate) fn trials() -> Vec<Trial> {
     machine::trials(vec![
         ("root_node_machines_join", || machine::block_on(joined())),
         ("root_node_control_plane_survives_its_leader", || machine::block_on(survives())),
+        ("root_node_is_cut_off_and_heals", || machine::block_on(cut_off::worker())),
         ("root_node_machines_of_both_families", || machine::block_on(families::both())),
         ("root_node_machines_without_ipv4", || machine::block_on(families::six())),
     ])
@@ -172,6 +175,23 @@ async fn survives() -> anyhow::Result<()> {
     cluster.up()?;
     let back = cluster.client()?;
     back.get::<ConfigMap>("default", &format!("after-{name}")).await?;
+
+    // One that is cut off holds up nobody, and then reads nothing old.
+    machine::output("ip", &["link", "set", "port3", "nomaster"])?;
+    let written =
+        async || match tokio::time::timeout(Duration::from_secs(1), back.create(&map("apart")))
+            .await?
+        {
+            Err(error) if !error.is_already_exists() => Err(error.into()),
+            _ => Ok(()),
+        };
+    soon("two of three write", written).await?;
+    machine::output("ip", &["link", "set", "port3", "master", "switch"])?;
+    let read = async || match client.get::<ConfigMap>("default", "apart").await {
+        Err(error) if !error.is_not_found() => Err(error.into()),
+        answer => Ok(answer),
+    };
+    soon("the third answers again", read).await?.context("it reads what is old")?;
     drop((second, third));
     Ok(())
 }

@@ -19,9 +19,11 @@ mod machines;
 mod modes;
 mod pods;
 mod policies;
+mod proxied;
 mod purge;
 mod reserve;
 mod restart;
+mod runtimes;
 mod services;
 mod sets;
 mod storage;
@@ -32,6 +34,7 @@ mod store_for_kubernetes;
 mod store_import;
 mod store_pages;
 mod store_repair;
+mod unreliable;
 mod workloads;
 
 use std::process::ExitCode;
@@ -60,9 +63,11 @@ fn main() -> ExitCode {
         modes::trials(),
         pods::trials(),
         policies::trials(),
+        proxied::trials(),
         purge::trials(),
         reserve::trials(),
         restart::trials(),
+        runtimes::trials(),
         services::trials(),
         sets::trials(),
         storage::trials(),
@@ -73,6 +78,7 @@ fn main() -> ExitCode {
         store_import::trials(),
         store_pages::trials(),
         store_repair::trials(),
+        unreliable::trials(),
         workloads::trials(),
     ];
     integration_tests::machine::run(trials.into_iter().flatten().collect())

@@ -27,6 +27,7 @@ use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
 
 mod host_ports;
+mod local;
 mod space;
 
 use space::{MAC, Space, TIMEOUT, ask, ask_often, begin, ip};
@@ -45,8 +46,9 @@ const TAKEOVER_MAX: Duration = Duration::from_secs(2);
 type Case = (&'static str, fn(Mode));
 
 /// What every mode does.
-const CASES: [Case; 7] = [
+const CASES: [Case; 8] = [
     ("Services reach their pods, and refuse without", reach),
+    ("traffic that is to stay on a node is that of outsiders", local::insiders),
     ("a client keeps its pod", affinity),
     ("a UDP client follows its Service", datagrams),
     ("connections survive what happens to other pods and to their own", connections),
@@ -501,11 +503,14 @@ fn many() {
     assert!(listed.contains("10.244.2.243 . 8080"), "the last of 500 targets is there");
 
     // One change among many, then all gone at once.
-    many.fronts.insert(wide, Backend { targets: vec![pod.clone()], ..Backend::default() });
-    served.set(many);
-    assert_eq!(ask(CLUSTER, 81).unwrap().0, 5);
+    for count in [1, 40, 33, 32, 2] {
+        many.fronts
+            .insert(wide, Backend { targets: vec![pod.clone(); count], ..Backend::default() });
+        served.set(many.clone());
+        assert!(ask_often(CLUSTER, 81).iter().all(|answer| answer.0 == 5), "one of {count}");
+    }
     served.set(Model::default());
-    assert!(!rules().contains("svc-"));
+    assert!(!rules().contains("svc-") && !rules().contains("10.96."));
 }
 
 /// Whom a client finds at the balancer's address: the last byte of a machine's address.

@@ -37,7 +37,7 @@ pub(crate) fn trials() -> Vec<Trial> {
     ])
 }
 
-fn pod(name: &str, mut spec: Value) -> Value {
+pub(crate) fn pod(name: &str, mut spec: Value) -> Value {
     for list in ["containers", "initContainers"] {
         for container in spec[list].as_array_mut().into_iter().flatten() {
             container["image"] = json!(IMAGE);

@@ -11,9 +11,29 @@ use libtest_mimic::Trial;
 use serde_json::{Value, json};
 
 pub(crate) fn trials() -> Vec<Trial> {
-    machine::trials(vec![("root_node_killed_during_a_rollout_goes_on", || {
-        machine::block_on(whole())
-    })])
+    machine::trials(vec![
+        ("root_node_killed_during_a_rollout_goes_on", || machine::block_on(whole())),
+        ("root_control_plane_renews_its_certificates", || machine::block_on(renewal())),
+    ])
+}
+
+async fn renewal() -> anyhow::Result<()> {
+    let cluster = Cluster::new()?;
+    // As if the cluster had been made so long ago that they are due in a few seconds.
+    let (dir, age_s) =
+        (cluster.dir().join("pki"), i64::try_from(auth::pki::LEAF_LIFE.as_secs())? / 10 * 7);
+    auth::cluster::Cluster::open(&dir, jiff::Timestamp::now().as_second() - age_s + 95)?
+        .components()?;
+    let old = std::fs::read(dir.join("admin.crt"))?;
+    cluster.up()?;
+    let renewed = async || {
+        ensure!(
+            cluster.log()?.contains("certificates are due")
+                && std::fs::read(dir.join("admin.crt"))? != old
+        );
+        Ok(cluster.client()?.list::<Pod>(&client::transport::Scope::default()).await?)
+    };
+    integration_tests::members::soon("the new certificate is taken", renewed).await.map(drop)
 }
 
 fn deployment(name: &str, replicas: u32) -> Value {
@@ -93,5 +113,6 @@ async fn whole() -> anyhow::Result<()> {
     let kept = |p: &Value| before.contains_key(uid(p));
     ensure!(seen.pods("still").iter().all(kept), "pods nobody touched were replaced");
     ensure!(processes(&still)? == pids, "containers nobody touched were restarted");
-    cluster.check_log(&[])
+    // Of a sandbox that was being made.
+    cluster.check_log(&["shim left behind"])
 }

@@ -4,7 +4,7 @@ use anyhow::{Context as _, ensure};
 use client::Patch;
 use integration_tests::{Cluster, Seen, machine, name, program, ready, uid};
 use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet, StatefulSet};
-use k8s_openapi::api::core::v1::{Node, Pod, Service};
+use k8s_openapi::api::core::v1::{Node, Pod, ReplicationController, Service};
 use k8s_openapi::api::scheduling::v1::PriorityClass;
 use libtest_mimic::Trial;
 use serde_json::{Value, json};
@@ -18,7 +18,7 @@ pub(crate) fn trials() -> Vec<Trial> {
     ])
 }
 
-fn set(name: &str, more: &Value) -> Value {
+pub(crate) fn set(name: &str, more: &Value) -> Value {
     let mut set = json!({
         "metadata": {"name": name, "namespace": "default"},
         "spec": {
@@ -39,14 +39,14 @@ fn set(name: &str, more: &Value) -> Value {
 }
 
 /// As `kubectl set env` does it.
-fn greeting(value: &str) -> Patch {
+pub(crate) fn greeting(value: &str) -> Patch {
     Patch::Json(json!([{
         "op": "replace", "path": "/spec/template/spec/containers/0/env/0/value", "value": value,
     }]))
 }
 
 /// Waits until `count` pods of `app` are ready, none of them is one of `old`, and no other is there.
-async fn renewed(
+pub(crate) async fn renewed(
     seen: &Seen,
     app: &str,
     count: usize,
@@ -71,6 +71,13 @@ async fn sets() -> anyhow::Result<()> {
     }))
     .await?;
     seen.create::<StatefulSet>(set("db", &json!({"replicas": 3, "serviceName": "db"}))).await?;
+
+    seen.create::<ReplicationController>(set("old", &json!({"selector": {"app": "old"}}))).await?;
+    let first = seen.ready_pods("old", 1).await?;
+    seen.client
+        .delete::<Pod>("default", name(&first[0]), client::transport::Delete::default())
+        .await?;
+    renewed(&seen, "old", 1, &first).await?;
 
     let agents = seen.ready_pods("agent", 1).await?;
     let mut pods = seen.ready_pods("db", 3).await?;

@@ -209,6 +209,16 @@ impl Resource {
         api_version(&self.storage_group, &self.storage_version)
     }
 
+    /// An object of this built-in row as it is in another row of the same objects.
+    pub fn convert(&self, object: &Value, to: &Resource) -> Value {
+        let mut object = object.clone();
+        for step in [self.to_storage, to.from_storage].into_iter().flatten() {
+            step(&mut object);
+        }
+        object.set("apiVersion", to.api_version());
+        object
+    }
+
     /// Group and plural for messages.
     pub fn resource_name(&self) -> ResourceName {
         ResourceName::new(self.group.as_ref(), self.plural.as_ref())
@@ -246,7 +256,7 @@ impl Resource {
 
 /// `group/version`, or the version alone for core.
 pub fn api_version(group: &str, version: &str) -> String {
-    if group.is_empty() { version.to_owned() } else { format!("{group}/{version}") }
+    if group.is_empty() { version.to_owned() } else { [group, "/", version].concat() }
 }
 
 /// Splits `apiVersion` into group and version.
@@ -268,8 +278,8 @@ pub struct Group {
 pub struct Catalog {
     rows: Vec<Arc<Resource>>,
     groups: Vec<Group>,
-    by_plural: BTreeMap<(Str, Str, Str), usize>,
-    by_kind: BTreeMap<(Str, Str, Str), usize>,
+    by_plural: BTreeMap<Str, Vec<usize>>,
+    by_kind: BTreeMap<Str, Vec<usize>>,
 }
 
 impl Catalog {
@@ -314,9 +324,8 @@ impl Catalog {
     fn of(rows: Vec<Arc<Resource>>) -> Self {
         let mut catalog = Self { rows, ..Self::default() };
         for (i, row) in catalog.rows.iter().enumerate() {
-            let key = |name: &Str| (row.group.clone(), row.version.clone(), name.clone());
-            catalog.by_plural.insert(key(&row.plural), i);
-            catalog.by_kind.insert(key(&row.kind), i);
+            catalog.by_plural.entry(row.plural.clone()).or_default().push(i);
+            catalog.by_kind.entry(row.kind.clone()).or_default().push(i);
             match catalog.groups.iter_mut().find(|g| g.name == row.group) {
                 None => catalog
                     .groups
@@ -337,20 +346,30 @@ impl Catalog {
     pub fn with_custom(&self, rows: Vec<Resource>) -> Self {
         let mut all: Vec<Arc<Resource>> =
             self.rows.iter().filter(|r| !r.custom).map(Arc::clone).collect();
-        all.extend(rows.into_iter().map(Arc::new));
+        all.extend(rows.into_iter().filter(|row| !self.shadows(row)).map(Arc::new));
         Self::of(all)
+    }
+
+    /// Whether a built-in resource has the name or the kind of a custom one, which is not served then.
+    pub fn shadows(&self, custom: &Resource) -> bool {
+        let mut own = self.rows.iter().filter(|row| !row.custom && row.group == custom.group);
+        own.any(|row| row.plural == custom.plural || row.kind == custom.kind)
     }
 
     /// The resource with this path name.
     pub fn find(&self, group: &str, version: &str, plural: &str) -> Option<&Arc<Resource>> {
-        let key = (Str::Owned(group.into()), Str::Owned(version.into()), Str::Owned(plural.into()));
-        self.by_plural.get(&key).map(|i| &self.rows[*i])
+        self.among(self.by_plural.get(plural)?, group, version)
     }
 
     /// The resource of this kind.
     pub fn find_kind(&self, group: &str, version: &str, kind: &str) -> Option<&Arc<Resource>> {
-        let key = (Str::Owned(group.into()), Str::Owned(version.into()), Str::Owned(kind.into()));
-        self.by_kind.get(&key).map(|i| &self.rows[*i])
+        self.among(self.by_kind.get(kind)?, group, version)
+    }
+
+    fn among(&self, rows: &[usize], group: &str, version: &str) -> Option<&Arc<Resource>> {
+        rows.iter()
+            .map(|i| &self.rows[*i])
+            .rfind(|row| row.group == group && row.version == version)
     }
 
     /// The resource of this kind in any version, the preferred first.

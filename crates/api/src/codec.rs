@@ -24,6 +24,23 @@ pub struct Decoded {
 
 /// The deepest nesting a body may have.
 pub const DEPTH_MAX: usize = 256;
+
+/// Bytes of memory that copies of parts of one document may still take: a few of them can double it again and again.
+pub(crate) struct Copies(usize);
+
+impl Copies {
+    pub(crate) fn new() -> Self {
+        Self(32 << 20)
+    }
+
+    /// Counts a value that is to stand at `depth`; false if that is too much, or too deep.
+    pub(crate) fn allow(&mut self, value: &Value, depth: usize) -> bool {
+        let keys: usize = value.members().map(|(key, _)| size_of::<Value>() + key.len()).sum();
+        self.0 = self.0.saturating_sub(size_of::<Value>() + value.text().len() + keys);
+        let mut parts = value.items().iter().chain(value.members().map(|(_, member)| member));
+        self.0 > 0 && depth < DEPTH_MAX && parts.all(|part| self.allow(part, depth + 1))
+    }
+}
 /// The largest body a request may have.
 pub const BODY_BYTES_MAX: usize = 3 * 1024 * 1024;
 

@@ -3,7 +3,7 @@
 pub mod names;
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
 use crate::catalog::{
@@ -24,7 +24,7 @@ fn owned(s: &str) -> Str {
     Cow::Owned(s.to_owned())
 }
 
-/// What can be done with objects whose definition is being deleted.
+/// What discovery offers of objects whose definition is being deleted. They can be changed as well, or no finalizer could go.
 const LAST_VERBS: &[&str] = &["delete", "deletecollection", "get", "list", "watch"];
 
 /// Rows for the served versions of a definition that was granted names, with those names.
@@ -46,6 +46,14 @@ pub fn resources(crd: &Value) -> Vec<Resource> {
             .for_each(|row| row.verbs = LAST_VERBS.iter().map(|v| Str::Borrowed(v)).collect());
     }
     rows
+}
+
+/// The row of the version that objects are stored in, served or not.
+pub fn stored(crd: &Value) -> Option<Resource> {
+    let spec = names::is_served(crd).then(|| &crd["spec"])?;
+    let version = spec["versions"].items().iter().find(|v| v["storage"].as_bool() == Some(true))?;
+    let row = resource(spec, &crd["status"]["acceptedNames"], version, version["name"].text());
+    Some(Resource { form: form(crd, version), ..row })
 }
 
 /// How objects are shown in a version; `None` where there is but one, without defaults.
@@ -309,7 +317,7 @@ pub fn validate(resource: &Resource, object: &Value, old: Option<&Value>, errs: 
     let s = &resource.schema.openapi;
     for (name, property) in s["properties"].members() {
         if let Some(v) = object.get(name)
-            && !matches!(name, "metadata" | "apiVersion" | "kind")
+            && !matches!(name, "apiVersion" | "kind")
         {
             check(name, property, (v, old.and_then(|old| old.get(name))), errs, 0);
         }
@@ -370,7 +378,7 @@ pub(crate) fn check(
     errs: &mut FieldErrors,
     depth: usize,
 ) {
-    if depth > SCHEMA_DEPTH_MAX || old == Some(v) {
+    if depth > SCHEMA_DEPTH_MAX || errs.is_full() || old == Some(v) {
         return;
     }
     if !type_fits(s, v) {
@@ -418,11 +426,17 @@ fn check_string(path: &str, s: &Value, text: &str, errs: &mut FieldErrors) {
     {
         errs.invalid(path, text, format!("{path} in body should be at least {min} chars long"));
     }
-    if let Some(pattern) = s["pattern"].as_str()
-        && let Ok(re) = regex::RegexBuilder::new(pattern).size_limit(1 << 20).build()
-        && !re.is_match(text)
-    {
-        errs.invalid(path, text, format!("{path} in body should match '{pattern}'"));
+    if let Some(pattern) = s["pattern"].as_str() {
+        let wanted = || format!("{path} in body should match '{pattern}'");
+        match crate::pattern::compile(pattern) {
+            Ok(compiled) if compiled.is_match(text) => {}
+            Ok(_) => errs.invalid(path, text, wanted()),
+            // Hundreds of any letter of Unicode are small for RE2 alone. Better unchecked than a kind that nobody can write.
+            Err(regex::Error::CompiledTooBig(_)) => {}
+            Err(error) => {
+                errs.invalid(path, text, format!("{}, but pattern is invalid: {error}", wanted()))
+            }
+        }
     }
     let fits = match s["format"].text() {
         "date-time" => crate::time::parse(text).is_some(),
@@ -494,9 +508,11 @@ fn check_list(
         errs.invalid(path, n, text);
     }
     let keys = s["x-kubernetes-list-map-keys"].items();
+    let key = |v: &Value| keys.iter().map(|k| v[k.text()].to_string()).collect::<Vec<_>>();
+    let earlier = old.filter(|_| !keys.is_empty()).into_iter().flat_map(Value::items);
+    let earlier: BTreeMap<_, _> = earlier.rev().map(|v| (key(v), v)).collect();
     for (i, v) in items.iter().enumerate() {
-        let same = |old: &&Value| keys.iter().all(|k| old[k.text()] == v[k.text()]);
-        let was = old.filter(|_| !keys.is_empty()).and_then(|old| old.items().iter().find(same));
+        let was = earlier.get(&key(v)).copied();
         check(&format!("{path}[{i}]"), &s["items"], (v, was), errs, depth + 1);
     }
     let identity = |v: &Value| match s["x-kubernetes-list-type"].text() {
@@ -509,7 +525,7 @@ fn check_list(
     let mut before = BTreeSet::new();
     for (i, v) in items.iter().enumerate() {
         let Some(id) = identity(v) else { return };
-        if !before.insert(id.to_string()) {
+        if !before.insert(id.to_string()) && !errs.is_full() {
             errs.duplicate(format!("{path}[{i}]"), id);
         }
     }
@@ -552,17 +568,21 @@ fn check_logic(path: &str, s: &Value, v: &Value, errs: &mut FieldErrors, depth: 
         check(path, s, (v, None), &mut inner, depth + 1);
         inner
     };
-    let best = |list: &[Value]| {
-        let seen = |s: &&Value| std::cmp::Reverse(matches(s, v, depth));
-        list.iter().min_by_key(seen).map(tried).unwrap_or_default()
+    let each = |list: &[Value]| list.iter().map(tried).collect::<Vec<_>>();
+    let best = |list: &[Value], said: Vec<FieldErrors>| {
+        let best =
+            list.iter().zip(said).min_by_key(|(s, _)| std::cmp::Reverse(matches(s, v, depth)));
+        best.map(|(_, said)| said).unwrap_or_default()
     };
     let any = s["anyOf"].items();
-    if !any.is_empty() && !any.iter().any(|s| tried(s).is_empty()) {
+    let said = each(any);
+    if !any.is_empty() && !said.iter().any(FieldErrors::is_empty) {
         errs.invalid(NOWHERE, "", format!("\"{path}\" must validate at least one schema (anyOf)"));
-        errs.extend(best(any));
+        errs.extend(best(any, said));
     }
     let one = s["oneOf"].items();
-    let good = one.iter().filter(|s| tried(s).is_empty()).count();
+    let said = each(one);
+    let good = said.iter().filter(|errs| errs.is_empty()).count();
     if !one.is_empty() && good != 1 {
         let found = match good {
             0 => "Found none valid".to_owned(),
@@ -571,10 +591,10 @@ fn check_logic(path: &str, s: &Value, v: &Value, errs: &mut FieldErrors, depth: 
         let text = format!("\"{path}\" must validate one and only one schema (oneOf). {found}");
         errs.invalid(NOWHERE, "", text);
         if good == 0 {
-            errs.extend(best(one));
+            errs.extend(best(one, said));
         }
     }
-    let all: Vec<FieldErrors> = s["allOf"].items().iter().map(tried).collect();
+    let all = each(s["allOf"].items());
     let good = all.iter().filter(|errs| errs.is_empty()).count();
     if good != all.len() {
         let none = if good == 0 { ". None validated" } else { "" };

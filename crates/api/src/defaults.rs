@@ -117,41 +117,48 @@ fn is_deep(shape: &Shape) -> bool {
     matches!(shape, Shape::Object(_) | Shape::List(_) | Shape::Map(_))
 }
 
-/// Defaults of a custom schema: for absent members, and for `null` where that is no value.
+/// Defaults of a custom schema: for absent members, and for `null` where that is no value. Without a default such a `null` goes.
 fn custom(object: &mut Value, ty: &Type) {
     let Value::Object(map) = object else { return };
     for field in ty.fields.iter() {
-        if field.name == "metadata" {
-            if let (Some(v), Shape::Object(ty)) = (map.get_mut("metadata"), &field.shape) {
-                canonicalize(v, ty);
+        let stays = match map.get_mut(&field.name) {
+            Some(value) => custom_value(value, field),
+            None => {
+                if let Some(mut value) = custom_default(field) {
+                    custom_value(&mut value, field);
+                    map.insert(field.name.as_ref(), value);
+                }
+                true
             }
-            continue;
-        }
-        let absent = match map.get(&field.name) {
-            None => true,
-            Some(v) => v.is_null() && !field.nullable,
         };
-        if absent
-            && !field.default.is_empty()
-            && let Ok(v) = crate::codec::json::parse(field.default.as_bytes())
-        {
-            map.insert(field.name.as_ref(), v);
-        }
-        if let Some(v) = map.get_mut(&field.name) {
-            custom_walk(v, &field.shape);
+        if !stays {
+            map.remove(&field.name);
         }
     }
 }
 
-fn custom_walk(value: &mut Value, shape: &Shape) {
-    match (shape, value.open()) {
-        (Shape::Object(ty), v @ Value::Object(_)) => custom(v, ty),
+fn custom_default(field: &crate::schema::Field) -> Option<Value> {
+    let text = Some(field.default.as_bytes()).filter(|text| !text.is_empty())?;
+    crate::codec::json::parse(text).ok()
+}
+
+/// Fills in a value and all below it; whether it is one then.
+fn custom_value(value: &mut Value, field: &crate::schema::Field) -> bool {
+    if value.is_null() && !field.nullable {
+        let Some(default) = custom_default(field) else { return false };
+        *value = default;
+    }
+    match (&field.shape, value.open()) {
+        // The metadata of an object, or of one within it.
+        (Shape::Object(ty), value) if !ty.custom => canonicalize(value, ty),
+        (Shape::Object(ty), value) => custom(value, ty),
         (Shape::List(item), Value::Array(items)) => {
-            items.iter_mut().for_each(|v| custom_walk(v, &item.shape));
+            for value in items {
+                custom_value(value, item);
+            }
         }
-        (Shape::Map(item), Value::Object(map)) => {
-            map.iter_mut().for_each(|(_, v)| custom_walk(v, &item.shape));
-        }
+        (Shape::Map(item), Value::Object(map)) => map.retain(|_, value| custom_value(value, item)),
         _ => {}
     }
+    true
 }

@@ -26,6 +26,7 @@ pub mod name;
 pub mod object;
 pub mod openapi;
 pub mod patch;
+mod pattern;
 pub mod pod_security;
 pub mod quantity;
 pub mod quota;

@@ -4,6 +4,8 @@ pub mod apply;
 pub mod fields;
 mod first;
 pub mod json;
+mod last_applied;
 pub mod merge;
 pub mod strategic;
 mod typed;
+mod versions;

@@ -143,12 +143,12 @@ pub fn keep_metadata(new: &mut Value, old: &Value, resource: &Resource) {
         meta::set(new, "namespace", meta::namespace(old));
     }
     meta::set(new, "selfLink", Value::Null);
-    for field in ["uid", "creationTimestamp", "deletionGracePeriodSeconds", "name"] {
+    for field in ["uid", "deletionGracePeriodSeconds", "name"] {
         if !new["metadata"].has(field) && old["metadata"].has(field) {
             meta::set(new, field, old["metadata"][field].clone());
         }
     }
-    for field in ["generation", "deletionTimestamp"] {
+    for field in ["generation", "creationTimestamp", "deletionTimestamp"] {
         if field == "generation" || old["metadata"].has(field) {
             meta::set(new, field, old["metadata"][field].clone());
         }

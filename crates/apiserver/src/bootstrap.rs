@@ -25,6 +25,8 @@ pub(crate) const MANAGER: &str = "kube-apiserver";
 /// Upstream's part that keeps flow control has a name of its own.
 const FLOW_MANAGER: &str = "api-priority-and-fairness-config-producer-v1";
 const FLOW_GROUP: &str = "flowcontrol.apiserver.k8s.io";
+/// All services are looked through at most so often.
+const REPAIR_PAUSE: std::time::Duration = std::time::Duration::from_secs(10);
 const RBAC_GROUP: &str = "rbac.authorization.k8s.io";
 
 /// Creates what is missing, and announces this server.
@@ -41,7 +43,22 @@ pub(crate) async fn create(
     ensure(api, cidr(api)).await?;
     ensure(api, service(api, advertised)?).await?;
     ensure(api, tracking(api)).await?;
+    ctx.tasks.endless("repair of services", repair(api.clone(), service(api, advertised)?));
     presence::start(api, advertised, ctx).await
+}
+
+/// Brings back the `kubernetes` Service and the claims of addresses, whenever there is a change among these.
+async fn repair(api: Arc<Api>, own: Value) {
+    let mut changes = api.cache.shelf("ipaddresses").follow();
+    loop {
+        changes.mark_unchanged();
+        let done = ensure(&api, own.clone()).await.and(crate::hooks::service::repair(&api).await);
+        tokio::time::sleep(REPAIR_PAUSE).await;
+        match done {
+            Ok(()) => drop(changes.changed().await),
+            Err(error) => tracing::warn!(error = format!("{error:#}"), "services not repaired"),
+        }
+    }
 }
 
 /// Reads an object of ours.

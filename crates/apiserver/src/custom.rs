@@ -114,7 +114,8 @@ async fn empty_now(api: &Api, definition: &Value) -> Result<(), ApiError> {
     let doing = ("InstanceDeletionInProgress", "CustomResource deletion is in progress");
     change(api, &key, "status", |new| names::terminating(new, true, doing, api.clock.now()))
         .await?;
-    if let Some(row) = api::crd::resources(definition).pop().map(Arc::new) {
+    let row = api::crd::stored(definition).filter(|row| !api.catalog.load().shadows(row));
+    if let Some(row) = row.map(Arc::new) {
         let shelf = api.shelf(&row);
         let mut changed = shelf.follow();
         loop {

@@ -9,25 +9,26 @@ use api::error::{ApiError, ResourceName};
 use api::object::Value;
 use auth::User;
 use bytes::Bytes;
-use futures::Stream;
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
+use futures::{Stream, StreamExt as _};
 use tonic::{Request as Call, Response as Reply, Status};
 use wire::apiserver as pb;
 use wire::apiserver::objects_server::Objects;
 
 use crate::registry::Api;
-use crate::registry::watch::{Event, EventKind, Watcher};
+use crate::registry::watch::{Event, EventKind};
 use crate::request::{
     Action, Body, DeleteOptions, FieldValidation, Format, ListOptions, Outcome, PatchType, Request,
     WatchOptions, WriteOptions,
 };
+use crate::storage::entry::metadata_brace;
 
+/// A watch that was quiet for so long is told how far it is, so that it can go on from there.
+const BOOKMARK_AFTER: std::time::Duration = std::time::Duration::from_secs(60);
 pub(crate) mod placement;
 mod streams;
 
 /// Items of a batch that are carried out at the same time.
-const BATCH_PARALLEL: usize = 32;
+const BATCH_PARALLEL: usize = 128;
 /// Items of one batch.
 const BATCH_ITEMS_MAX: usize = 10_000;
 /// Fields of one projection, and the names that lead to one.
@@ -35,8 +36,6 @@ const FIELDS_MAX: usize = 100;
 const FIELD_DEPTH_MAX: usize = 32;
 /// Objects of one list chunk.
 const CHUNK_ITEMS: usize = 500;
-/// Events on their way to one watcher.
-const EVENTS_QUEUED: usize = 256;
 
 /// The object service.
 #[derive(Debug, Clone)]
@@ -142,8 +141,7 @@ impl Projection {
 
 /// The members of an object's metadata.
 fn metadata(json: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
-    let found = members(json).find(|(name, _)| *name == b"metadata");
-    let metadata = found.map(|(_, at)| &json[at]).unwrap_or_default();
+    let metadata = metadata_brace(json).map_or(&[][..], |at| &json[at..]);
     members(metadata).map(|(name, at)| (name, &metadata[at]))
 }
 
@@ -162,7 +160,12 @@ fn made(json: &[u8]) -> pb::ItemReply {
 }
 
 fn text(json: &[u8]) -> String {
-    api::codec::json::parse(json).map(|value| value.text().to_owned()).unwrap_or_default()
+    match json {
+        [b'"', plain @ .., b'"'] if !plain.contains(&b'\\') => {
+            String::from_utf8_lossy(plain).into()
+        }
+        _ => api::codec::json::parse(json).map(|value| value.text().to_owned()).unwrap_or_default(),
+    }
 }
 
 fn cell_text(cell: &Value) -> String {
@@ -218,9 +221,7 @@ impl Service {
     ) -> Result<Request, ApiError> {
         let key = key.ok_or_else(|| ApiError::bad_request("key is required"))?;
         let resource = self.row(&key)?;
-        let namespaces = resource.group.is_empty() && resource.plural == "namespaces";
-        let namespace = if namespaces { key.name.clone() } else { key.namespace };
-        let request = Request::read(user, resource, &subresource, &namespace, &key.name);
+        let request = Request::read(user, resource, &subresource, &key.namespace, &key.name);
         Ok(Request { action, ..request })
     }
 
@@ -287,7 +288,6 @@ impl Service {
         F: Fn(T) -> R,
         R: Future<Output = Result<Outcome, ApiError>>,
     {
-        use futures::StreamExt as _;
         if items.len() > BATCH_ITEMS_MAX {
             let message = format!("a batch has at most {BATCH_ITEMS_MAX} items");
             return Err(status(&ApiError::bad_request(message)));
@@ -380,21 +380,26 @@ impl Objects for Service {
                 ..ListOptions::default()
             },
             bookmarks: true,
-            initial_events: initial,
+            initial_events: initial.then_some(true),
             timeout: None,
         });
         let Outcome::Watch(watcher) = self.run(user, ask.key, action).await? else {
             return Err(Status::internal("not a watch"));
         };
-        let (events, stream) = mpsc::channel(EVENTS_QUEUED);
-        let shutdown = self.ctx.shutdown.clone();
-        self.ctx.tasks.job(async move {
-            tokio::select! {
-                () = shutdown.cancelled() => {}
-                () = pump(*watcher, projection, events) => {}
+        // Nothing is queued: the connection asks for events when it has room, until an error ends them.
+        let events = futures::stream::try_unfold(watcher, |mut watcher| async {
+            loop {
+                let event = match tokio::time::timeout(BOOKMARK_AFTER, watcher.next()).await {
+                    Ok(event) => Some(event.map_err(|error| status(&error))?),
+                    Err(_quiet) => watcher.bookmark(),
+                };
+                if let Some(event) = event {
+                    return Ok::<_, Status>(Some((event, watcher)));
+                }
             }
         });
-        Ok(Reply::new(Box::pin(ReceiverStream::new(stream))))
+        let events = events.map(move |event| convert(event?, &projection));
+        Ok(Reply::new(Box::pin(events.take_until(self.ctx.shutdown.clone().cancelled_owned()))))
     }
 
     async fn create(&self, call: Call<pb::CreateRequest>) -> Result<Reply<pb::Object>, Status> {
@@ -581,27 +586,6 @@ fn check_fields(fields: &[String]) -> Result<(), ApiError> {
     Err(ApiError::bad_request(format!(
         "a projection has at most {FIELDS_MAX} fields, each at most {FIELD_DEPTH_MAX} names deep"
     )))
-}
-
-/// Moves events to a watcher until it goes or is too far behind.
-async fn pump(
-    mut watcher: Watcher,
-    projection: Projection,
-    events: mpsc::Sender<Result<pb::WatchEvent, Status>>,
-) {
-    loop {
-        let next = tokio::select! {
-            () = events.closed() => return,
-            next = watcher.next() => next,
-        };
-        let (event, last) = match next {
-            Ok(event) => (convert(event, &projection), false),
-            Err(error) => (Err(status(&error)), true),
-        };
-        if events.send(event).await.is_err() || last {
-            return;
-        }
-    }
 }
 
 fn convert(event: Event, projection: &Projection) -> Result<pb::WatchEvent, Status> {

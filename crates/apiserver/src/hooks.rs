@@ -168,7 +168,7 @@ pub(crate) async fn on_write(
     old: Option<&Value>,
 ) -> Result<Claims, ApiError> {
     let mut claims = match (resource.group.as_ref(), resource.plural.as_ref()) {
-        ("", "services") => service::claim(api, object, old).await?,
+        ("", "services") => Box::pin(service::claim(api, object, old)).await?,
         _ => Claims::default(),
     };
     crate::admission::quota::claim(api, resource, object, old, &mut claims)?;

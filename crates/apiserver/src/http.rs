@@ -41,13 +41,13 @@ pub(crate) type HttpResponse = Response<HttpBody>;
 
 /// Answers one request.
 pub(crate) async fn serve(
-    api: Arc<Api>,
-    ctx: daemon::Context,
+    api: &Arc<Api>,
+    ctx: &daemon::Context,
     request: HttpRequest<HttpBody>,
 ) -> Result<HttpResponse, Infallible> {
     let (mut parts, mut body) = request.into_parts();
     let accept = parts.headers.get(header::ACCEPT).and_then(|v| v.to_str().ok()).map(str::to_owned);
-    let result = answer(&api, &ctx, &mut parts, &mut body, accept.as_deref()).await;
+    let result = answer(api, ctx, &mut parts, &mut body, accept.as_deref()).await;
     if result.is_err() && !parts.headers.contains_key(header::EXPECT) {
         body::skip(body).await;
     }
@@ -75,7 +75,7 @@ async fn answer(
     let user = impersonate(user, &parts.headers, &api.authorizer, &ask)?;
     if let Some(other) = api.aggregate.of(&path, &target) {
         api.authorizer.check(&user, &ask)?;
-        return other.answer(api, ctx, parts, std::mem::take(body), &user).await;
+        return Box::pin(other.answer(api, ctx, parts, std::mem::take(body), &user)).await;
     }
     if let Target::Resource(path) = target {
         return resource(api, ctx, parts, body, user, path, accept).await;
@@ -102,16 +102,26 @@ async fn resource(
     let found = api.catalog.load().find(&path.group, &path.version, &path.resource).cloned();
     let query = Query::new(parts.uri.query().unwrap_or(""));
     let method = parts.method.clone();
-    let Some(row) = found else {
+    let read =
+        |row| Request::read(user.clone(), row, &path.subresource, &path.namespace, &path.name);
+    let Some(mut request) = found.map(read).filter(|request| request.namespace == path.namespace)
+    else {
         let verb = verb_of(&method, &path, &query).unwrap_or("");
         api.authorizer.check(&user, &attributes(&path, verb))?;
         return Err(ApiError::NoSuchPath);
     };
-    let mut request = Request::read(user, row, &path.subresource, &path.namespace, &path.name);
     if streams::is_stream(&request) {
         let api = api.clone();
-        return streams::answer(api, ctx, parts, std::mem::take(body), request, &path, &query)
-            .await;
+        return Box::pin(streams::answer(
+            api,
+            ctx,
+            parts,
+            std::mem::take(body),
+            request,
+            &path,
+            &query,
+        ))
+        .await;
     }
     let verb = verb_of(&method, &path, &query).ok_or(ApiError::MethodNotAllowed)?;
     let began = api.clock.monotonic();

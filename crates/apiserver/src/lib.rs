@@ -65,9 +65,8 @@ impl std::fmt::Debug for Server {
 /// # Errors
 /// When the configuration cannot be used or the store cannot be reached.
 pub async fn run(config: Config, ctx: Context) -> anyhow::Result<()> {
-    let url = config.store.endpoints.split(',').next().unwrap_or_default().trim().to_owned();
     let tls = config.store.tls.client()?;
-    let store = daemon::channel::connect(&url, tls.as_ref())?;
+    let store = daemon::channel::connect(&config.store.endpoints, tls.as_ref())?;
     let listener = daemon::serve::bind(&config.listen, true).await?;
     ctx.tasks.blocking(daemon::tls::prepare_random);
     let server = open(&config, store, &LocalAgents::default(), &ctx).await?;
@@ -99,7 +98,7 @@ async fn connect(
         true => Catalog::builtin().with_metrics(),
         false => Catalog::builtin(),
     };
-    let etcd = storage::etcd::Etcd::new(store);
+    let etcd = storage::etcd::Etcd::new(store, ctx);
     let mut prefixes: Vec<String> =
         catalog.all().iter().filter(|r| r.stored).map(|r| r.storage_prefix.to_string()).collect();
     prefixes.extend(["ironclad".into(), presence::SHELF.into()]);
@@ -138,6 +137,7 @@ async fn connect(
         etcd,
         clock: ctx.clock.clone(),
         leases: registry::commit::Leases::default(),
+        turns: registry::create::Turns::default(),
         specs: registry::specs::Specs::default(),
         metrics: metrics::Metrics::new(&ctx.metrics),
         bodies: http::Bodies::default(),
@@ -214,12 +214,12 @@ impl Server {
             config.tls.server()?.context("tls.cert: the API server needs a certificate")?;
         // A client may identify itself by a token instead.
         tls.client_required = false;
-        let (api, ctx, routes) = (self.api, self.ctx.clone(), self.routes);
-        // All that a request may need makes tens of kilobytes, which the connection would hand on by copying.
+        let (ctx, server) = (self.ctx.clone(), Arc::new(self));
+        // All that a request may need makes kilobytes, which the connection would hand on by copying.
         let service = tower::service_fn(move |request: ::http::Request<hyper::body::Incoming>| {
-            Box::pin(front(api.clone(), ctx.clone(), routes.clone(), request.map(Body::new)))
+            Box::pin(front(server.clone(), request.map(Body::new)))
         });
-        daemon::serve::serve(listener, Some(tls.config()?), service, self.ctx).await
+        daemon::serve::serve(listener, Some(tls.config()?), service, ctx).await
     }
 
     /// A channel to the gRPC API in memory, for a component that is `user`.
@@ -231,11 +231,10 @@ impl Server {
 
 /// Both doors: what is gRPC goes to the services, with its user; everything else is REST.
 async fn front(
-    api: Arc<Api>,
-    ctx: Context,
-    routes: tonic::service::Routes,
+    server: Arc<Server>,
     request: ::http::Request<Body>,
 ) -> Result<::http::Response<Body>, std::convert::Infallible> {
+    let Server { api, ctx, routes } = &*server;
     let grpc = request
         .headers()
         .get(::http::header::CONTENT_TYPE)
@@ -250,5 +249,5 @@ async fn front(
             return Ok(tonic::Status::unauthenticated(error.message()).into_http());
         }
     };
-    routes.oneshot(::http::Request::from_parts(parts, body)).await
+    routes.clone().oneshot(::http::Request::from_parts(parts, body)).await
 }

@@ -11,6 +11,8 @@ use arc_swap::ArcSwap;
 use auth::User;
 use bytes::Bytes;
 use daemon::Clock;
+use futures::TryFutureExt as _;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
 use crate::hooks;
@@ -51,6 +53,7 @@ pub(crate) struct Api {
     pub(crate) nodes: Nodes,
     pub(crate) clock: Clock,
     pub(crate) leases: commit::Leases,
+    pub(crate) turns: create::Turns,
     pub(crate) specs: specs::Specs,
     pub(crate) metrics: crate::metrics::Metrics,
     pub(crate) bodies: crate::http::Bodies,
@@ -106,6 +109,12 @@ impl Request {
         namespace: &str,
         name: &str,
     ) -> Self {
+        // Or what a user may do in a namespace of its own would hold for objects that are in none.
+        let namespace = match (resource.namespaced, &*resource.group, &*resource.plural) {
+            (true, ..) => namespace,
+            (false, "", "namespaces") => name,
+            (false, ..) => "",
+        };
         Self {
             user,
             resource,
@@ -198,35 +207,32 @@ impl Api {
         answer
     }
 
-    /// Runs a request that was authorized.
-    pub(crate) async fn run(&self, request: &Request) -> Result<Outcome, ApiError> {
-        if !request.subresource.is_empty() {
-            return self.subresource(request).await;
-        }
-        if !request.resource.has_verb(request.action.verb()) {
-            return Err(ApiError::MethodNotAllowed);
-        }
-        if !request.resource.stored && request.resource.group == usage::GROUP {
-            return self.used(request).await;
-        }
-        if request.resource.plural == "bindings" {
-            return self.bind_request(request).await;
-        }
-        if !request.resource.stored {
-            return hooks::review::answer(self, request).await;
-        }
+    /// Runs a request that was authorized. Each verb is boxed by itself: a read needs little of the room of a write.
+    pub(crate) fn run<'a>(
+        &'a self,
+        request: &'a Request,
+    ) -> BoxFuture<'a, Result<Outcome, ApiError>> {
+        let resource = &request.resource;
+        let takes = |verb| resource.has_verb(verb) || (resource.custom && verb != "create");
         match &request.action {
-            Action::Get { version } => self.read(request, version).await,
-            Action::List(options) => self.list(request, options).await.map(Outcome::List),
-            Action::Watch(options) => self.watch(request, options).await,
-            Action::Create { body, options } => self.create(request, body, options).await,
-            Action::Update { body, options } => self.update(request, body, options).await,
-            Action::Patch { kind, body, force, options } => {
-                self.patch(request, *kind, body, *force, options).await
+            _ if !request.subresource.is_empty() => Box::pin(self.subresource(request)),
+            action if !takes(action.verb()) => Box::pin(async { Err(ApiError::MethodNotAllowed) }),
+            _ if !resource.stored && resource.group == usage::GROUP => Box::pin(self.used(request)),
+            _ if !resource.stored && resource.plural == "bindings" => {
+                Box::pin(self.bind_request(request))
             }
-            Action::Delete(options) => self.delete(request, options).await,
+            _ if !resource.stored => Box::pin(hooks::review::answer(self, request)),
+            Action::Get { version } => Box::pin(self.read(request, version)),
+            Action::List(options) => Box::pin(self.list(request, options).map_ok(Outcome::List)),
+            Action::Watch(options) => Box::pin(self.watch(request, options)),
+            Action::Create { body, options } => Box::pin(self.create(request, body, options)),
+            Action::Update { body, options } => Box::pin(self.update(request, body, options)),
+            Action::Patch { kind, body, force, options } => {
+                Box::pin(self.patch(request, *kind, body, *force, options))
+            }
+            Action::Delete(options) => Box::pin(self.delete(request, options)),
             Action::DeleteCollection { list, options } => {
-                self.delete_collection(request, list, options).await
+                Box::pin(self.delete_collection(request, list, options))
             }
         }
     }

@@ -76,7 +76,7 @@ pub(crate) struct ListOptions {
 pub(crate) struct WatchOptions {
     pub(crate) list: ListOptions,
     pub(crate) bookmarks: bool,
-    pub(crate) initial_events: bool,
+    pub(crate) initial_events: Option<bool>,
     pub(crate) timeout: Option<Duration>,
 }
 

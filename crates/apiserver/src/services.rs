@@ -44,7 +44,7 @@ pub(crate) fn joined(ip: &str, port: i64) -> String {
     if ip.contains(':') { format!("[{ip}]:{port}") } else { format!("{ip}:{port}") }
 }
 
-fn no_endpoints(name: &str) -> ApiError {
+pub(crate) fn no_endpoints(name: &str) -> ApiError {
     ApiError::Unavailable(format!("no endpoints available for service {name:?}"))
 }
 

@@ -2,6 +2,7 @@
 //!
 //! Only this module knows how keys are laid out and what stored bytes look like.
 
+mod batch;
 pub(crate) mod cache;
 pub(crate) mod compact;
 pub(crate) mod entry;

@@ -36,7 +36,8 @@ pub(crate) async fn ask(
     url.push_str(query);
     let callee =
         Callee { url: &url, address: address.as_deref(), tls: Some(&tls), unproved: false };
-    let answer = callee.post(review.to_bytes(), timeout).await;
+    // Boxed, as all that is large and rare: or each request would carry room for it.
+    let answer = Box::pin(callee.post(review.to_bytes(), timeout)).await;
     let (status, body) = answer.map_err(|error| format!("{error:#}"))?;
     let mut answer = match api::codec::json::parse(&body) {
         Ok(answer) if status.is_success() => answer,

@@ -106,7 +106,15 @@ impl Cluster {
 
     fn is_due(&self, pair: &Pair) -> bool {
         // What cannot be read is of no use either.
-        life(&pair.cert).map_or(true, |(from, until)| self.now - from > (until - from) / 10 * 7)
+        due(&pair.cert).is_none_or(|due| due <= self.now)
+    }
+
+    /// When the next of the certificates here is to be renewed, in seconds since 1970.
+    #[must_use]
+    pub fn next_due(&self) -> Option<i64> {
+        let files = std::fs::read_dir(&self.dir).ok()?.flatten();
+        let all = files.filter_map(|file| due(&std::fs::read_to_string(file.path()).ok()?));
+        all.filter(|due| *due > self.now).min()
     }
 
     /// The certificates of all [`COMPONENTS`], and the key that signs tokens, as files.
@@ -123,6 +131,10 @@ impl Cluster {
         }
         Ok(())
     }
+}
+
+fn due(cert: &str) -> Option<i64> {
+    life(cert).ok().map(|(from, until)| from + (until - from) / 10 * 7)
 }
 
 fn at(path: &Path, error: std::io::Error) -> ClusterError {

@@ -24,6 +24,8 @@ use crate::node::{self, Hub, Inside, Node};
 use crate::process::supervise;
 use crate::up::Args;
 
+/// The clock may be set, or the machine sleep: a long wait looks at it so often.
+const CLOCK_PERIOD: Duration = Duration::from_secs(600);
 const ANNOUNCE_FIRST: Duration = Duration::from_millis(100);
 const ANNOUNCE_MOST: Duration = Duration::from_secs(10);
 
@@ -95,8 +97,22 @@ pub(crate) async fn run(
     }
     ctx.health.started();
     tracing::info!(url, kubeconfig = %layout.kubeconfig().display(), "cluster started");
-    ctx.shutdown.cancelled().await;
-    ctx.tasks.join().await
+    until_due(&pki, &ctx).await
+}
+
+/// Waits for shutdown. Fails when a certificate is due first, so that the process begins anew; pods go on meanwhile.
+async fn until_due(pki: &Cluster, ctx: &Context) -> anyhow::Result<()> {
+    let due = pki.next_due().unwrap_or(i64::MAX);
+    let waited = ctx.shutdown.run_until_cancelled(async {
+        while let Ok(left_s @ 1..) = u64::try_from(due - ctx.clock.now().as_second()) {
+            tokio::time::sleep(Duration::from_secs(left_s).min(CLOCK_PERIOD)).await;
+        }
+    });
+    let is_due = waited.await.is_some();
+    ctx.shutdown.cancel();
+    ctx.tasks.join().await?;
+    anyhow::ensure!(!is_due, "certificates are due, and renewed at the next start");
+    Ok(())
 }
 
 /// What machines that join read first: a ConfigMap that they may see, in the form that kubeadm gives it, with the networks.
@@ -206,8 +222,7 @@ async fn store(
     ctx: &Context,
 ) -> anyhow::Result<Channel> {
     if let Some(endpoints) = &args.store_endpoints {
-        let url = endpoints.split(',').next().unwrap_or_default().trim();
-        return daemon::channel::connect(url, None);
+        return daemon::channel::connect(endpoints, None);
     }
     let config = match open {
         Some(own) => members::config(layout, own, initial, ctx)?,

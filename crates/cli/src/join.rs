@@ -201,13 +201,13 @@ async fn run(
         proxy_mode: args.proxy_mode,
     };
     let (hub, board) = (Hub::Outside(member.clone()), Board::new(&ctx.clock));
-    ctx.tasks.part("servers", follow_servers(member.clone(), layout.clone(), ctx.clone()));
     while !ctx.shutdown.is_cancelled() {
         let inner = ctx.child();
+        inner.tasks.part("servers", follow_servers(member.clone(), layout.clone(), inner.clone()));
         node::start(&node, &hub, layout, &board, &inner).await?;
         ctx.health.started();
         tokio::select! {
-            () = ctx.shutdown.cancelled() => {}
+            () = inner.shutdown.cancelled() => {}
             () = member.renewed(&inner) => tracing::info!("certificates renewed"),
         }
         inner.shutdown.cancel();

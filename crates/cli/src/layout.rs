@@ -47,9 +47,10 @@ impl Layout {
         self.0.join("node")
     }
 
-    /// Settings of the node agent that people may put there.
-    pub(crate) fn node_settings(&self) -> PathBuf {
-        self.0.join("node-agent.toml")
+    /// Settings of a daemon, which people may put there.
+    pub(crate) fn settings<C: daemon::Config>(&self, name: &str) -> anyhow::Result<C> {
+        let file = Some(self.0.join(format!("{name}.toml"))).filter(|file| file.exists());
+        Ok(daemon::config::load(name, &daemon::config::Args { file, ..Default::default() })?.daemon)
     }
 
     /// The cgroup of this cluster's pods: Kubernetes' own name in the usual directory, else one per directory, so that

@@ -113,7 +113,7 @@ impl Member {
         let pair = self.pair(file)?;
         let tls =
             ClientTls { ca: self.ca()?, identity: Some((pair.cert, pair.key)), server_name: None };
-        daemon::channel::connect_any(&self.servers, &tls)
+        daemon::channel::connect_any(&self.servers, Some(&tls))
     }
 
     /// The API server as this node sees it.

@@ -190,15 +190,13 @@ pub(crate) async fn start(
     });
     let config = dns::Config {
         listen: SocketAddr::new(dns_address, DNS_PORT).to_string(),
-        ..dns::Config::default()
+        ..layout.settings("dns")?
     };
     let way = hub.clone();
     supervise("DNS", board, ctx, move |inner| {
         let (config, channel) = (config.clone(), way.channel(DNS));
         async move { dns::start(&config, channel?, inner).await }
     });
-    let file = Some(layout.node_settings()).filter(|file| file.exists());
-    let given = daemon::config::Args { file, ..Default::default() };
     let config = node_agent::Config {
         node_name: node.name.clone(),
         node_ip,
@@ -209,7 +207,7 @@ pub(crate) async fn start(
         cgroup_root: layout.cgroup_root(),
         images_dir: images_dir(),
         containerd_address: node.containerd.clone(),
-        ..daemon::config::load("node-agent", &given)?.daemon
+        ..layout.settings("node-agent")?
     };
     let (way, agent_board) = (hub.clone(), board.clone());
     supervise(AGENT, board, ctx, move |inner| {

@@ -93,7 +93,13 @@ async fn remove(client: &Client, name: &str, layout: &Layout) -> anyhow::Result<
     let node = client.get::<Node>("", name).await?;
     let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
     let mut inside = addresses.filter(|address| address.type_ == "InternalIP");
-    if let Some(address) = inside.find_map(|address| address.address.parse().ok())
+    // A node says itself what its address is, and may name another's.
+    let (all, _) = client.list::<Node>(&Scope::default()).await?;
+    let others = all.iter().filter(|other| other.metadata.name != node.metadata.name);
+    let taken: Vec<_> =
+        others.filter_map(|other| other.status.as_ref()?.addresses.as_ref()).flatten().collect();
+    if let Some(address) =
+        inside.next().filter(|own| !taken.contains(own)).and_then(|own| own.address.parse().ok())
         && members::remove(layout, address).await?
     {
         crate::say!("node/{name} left the control plane");
@@ -133,7 +139,7 @@ async fn empty(client: &Client, node: &str, args: &Drain) -> anyhow::Result<()> 
         while client
             .get::<Pod>(namespace, name)
             .await
-            .is_ok_and(|p| p.metadata.uid == pod.metadata.uid)
+            .map_or_else(|error| !error.is_not_found(), |p| p.metadata.uid == pod.metadata.uid)
         {
             tokio::time::sleep(GONE_PERIOD).await;
         }

@@ -33,11 +33,11 @@ use crate::events::Recorder;
 use crate::transport::{Client, Delete, Error, Key, Kind, Object, Patch, status_patch};
 
 /// How many deletions of one plan are under way at a time.
-const CALLS_MAX: usize = 8;
+const CALLS_MAX: usize = 32;
 /// Creations in the first call of many; each call after it has twice as many, up to so many or so many bytes. The server
-/// makes half as many at a time: even where a webhook takes its ten seconds for each, the call ends before its deadline.
+/// makes as many at a time: even where a webhook takes its ten seconds for each, the call ends before its deadline.
 const CREATIONS_FIRST: usize = 8;
-const CREATIONS_MAX: usize = 64;
+const CREATIONS_MAX: usize = 128;
 const CREATIONS_BYTES_MAX: usize = 1 << 20;
 /// Such calls under way at a time: one is written while the server works on the other.
 const CREATIONS_CALLS_MAX: usize = 2;

@@ -34,19 +34,28 @@ use crate::transport::{self, Client, Error, Key, Kind, Object, Scope};
 
 const RETRY_FIRST: Duration = Duration::from_millis(50);
 const RETRY_MOST: Duration = Duration::from_secs(10);
+/// An object of a [`Select::many`] that nobody asks for stays parsed for this long, or up to twice.
+const COOL_AFTER: Duration = Duration::from_secs(5);
 
 /// Which objects of a kind a cache keeps, and how they are found.
 pub struct Select<T> {
     scope: Scope,
     indexes: Vec<(&'static str, IndexBy<T>)>,
     trim: fn(&mut T),
+    many: bool,
 }
 
 impl<T: Object> Select<T> {
     /// All objects of the kind.
     #[must_use]
     pub fn all() -> Self {
-        Self { scope: Scope::default(), indexes: Vec::new(), trim: |_| {} }
+        Self { scope: Scope::default(), indexes: Vec::new(), trim: |_| {}, many: false }
+    }
+
+    /// The same where there may be very many, most of them left alone: these are kept as text, and parsed again when asked for.
+    #[must_use]
+    pub fn many() -> Self {
+        Self { many: true, ..Self::all() }
     }
 
     /// Only those of one namespace.
@@ -188,7 +197,7 @@ trait Slot: Send + Sync {
 struct Typed<T> {
     kind: Kind,
     scope: Scope,
-    trim: fn(&mut T),
+    many: bool,
     store: RwLock<Store<T>>,
     listeners: RwLock<Vec<Listener>>,
     begun: RwLock<Vec<Begun>>,
@@ -221,18 +230,10 @@ pub struct CacheBuilder {
 }
 
 impl CacheBuilder {
-    /// Adds a kind.
+    /// Adds a kind, in place of what was selected of it before.
     #[must_use]
     pub fn kind<T: Object>(mut self, select: Select<T>) -> Self {
-        let slot = Typed::<T> {
-            kind: Kind::of::<T>(),
-            scope: select.scope,
-            trim: select.trim,
-            store: RwLock::new(Store::new(&select.indexes)),
-            listeners: RwLock::default(),
-            begun: RwLock::default(),
-        };
-        self.slots.insert(T::KIND, Arc::new(slot));
+        self.slots.insert(T::KIND, Arc::new(Typed::new(select)));
         self
     }
 
@@ -268,20 +269,13 @@ impl Cache {
     /// Adds a kind with these objects to a [`Cache::fixed`].
     #[must_use]
     pub fn with<T: Object>(self, select: Select<T>, objects: Vec<T>) -> Self {
-        let mut store = Store::new(&select.indexes);
+        let mut slot = Typed::new(select);
+        let store = slot.store.get_mut();
         store.begin(true);
         for object in objects {
-            store.put(object, 0);
+            store.put(object, None, 0);
         }
         store.end_relist(0);
-        let slot = Typed::<T> {
-            kind: Kind::of::<T>(),
-            scope: select.scope,
-            trim: select.trim,
-            store: RwLock::new(store),
-            listeners: RwLock::default(),
-            begun: RwLock::default(),
-        };
         let mut slots = (*self.slots).clone();
         slots.insert(T::KIND, Arc::new(slot));
         Self { slots: Arc::new(slots), shared: self.shared }
@@ -302,7 +296,7 @@ impl Cache {
     /// All objects of a kind, in key order.
     #[must_use]
     pub fn list<T: Object>(&self) -> Vec<Arc<T>> {
-        self.typed::<T>().store.read().all().map(|(_, object)| object.clone()).collect()
+        self.typed::<T>().store.read().all()
     }
 
     /// How many objects of a kind there are.
@@ -329,6 +323,16 @@ impl Cache {
     pub fn count_at<T: Object>(&self, index: &str, value: &str) -> usize {
         let count = self.typed::<T>().store.read().count(index, value);
         count.unwrap_or_else(|| panic!("{} has no index {index:?} in this cache", T::KIND))
+    }
+
+    /// The values of an index under which there are objects, in order.
+    ///
+    /// # Panics
+    /// When the kind was selected without this index.
+    #[must_use]
+    pub fn values<T: Object>(&self, index: &str) -> Vec<String> {
+        let values = self.typed::<T>().store.read().values(index);
+        values.unwrap_or_else(|| panic!("{} has no index {index:?} in this cache", T::KIND))
     }
 
     /// The revision up to which a kind has been seen.
@@ -362,13 +366,12 @@ impl Cache {
 
     /// Waits until the cache has seen all of `expected`. Kinds that are not here are passed over.
     pub async fn reached(&self, expected: &[Expect]) {
-        self.until(|| {
-            expected.iter().all(|e| {
-                let slot = self.slots.values().find(|slot| *slot.kind() == e.kind);
-                slot.is_none_or(|slot| slot.reached(e))
-            })
-        })
-        .await;
+        // The last one first: with it most others have come.
+        for expect in expected.iter().rev() {
+            if let Some(slot) = self.slots.values().find(|slot| *slot.kind() == expect.kind) {
+                self.until(|| slot.reached(expect)).await;
+            }
+        }
     }
 
     /// Told (as a counter) whenever objects have changed. Look at the cache, not at the number.
@@ -433,7 +436,7 @@ impl<T: Object> Slot for Typed<T> {
     }
 
     fn keys(&self) -> Vec<Key> {
-        self.store.read().all().map(|(key, _)| key.clone()).collect()
+        self.store.read().keys()
     }
 
     fn reached(&self, expect: &Expect) -> bool {
@@ -441,9 +444,8 @@ impl<T: Object> Slot for Typed<T> {
         if store.revision() < expect.revision {
             return false;
         }
-        let held = store.get(&expect.key);
         !expect.deleted
-            || held.is_none_or(|object| {
+            || store.get(&expect.key).is_none_or(|object| {
                 let meta = object.metadata();
                 meta.deletion_timestamp.is_some()
                     || (!expect.uid.is_empty() && meta.uid.as_ref() != Some(&expect.uid))
@@ -468,6 +470,7 @@ impl<T: Object> Slot for Typed<T> {
             tokio::select! {
                 () = shutdown.cancelled() => {}
                 () = self.follow(&client, &shared) => {}
+                () = self.cool(), if self.many => {}
             }
             // Listeners hold clones of the cache that holds us.
             self.listeners.write().clear();
@@ -478,6 +481,24 @@ impl<T: Object> Slot for Typed<T> {
 }
 
 impl<T: Object> Typed<T> {
+    fn new(select: Select<T>) -> Self {
+        Self {
+            kind: Kind::of::<T>(),
+            scope: select.scope,
+            many: select.many,
+            store: RwLock::new(Store::new(&select.indexes, select.trim)),
+            listeners: RwLock::default(),
+            begun: RwLock::default(),
+        }
+    }
+
+    async fn cool(&self) {
+        loop {
+            tokio::time::sleep(COOL_AFTER).await;
+            self.store.write().cool();
+        }
+    }
+
     /// Watches for ever: resumes where it broke off, starts over when it cannot.
     async fn follow(&self, client: &Client, shared: &Shared) {
         let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MOST);
@@ -529,9 +550,9 @@ impl<T: Object> Typed<T> {
                 changes.extend(self.store.write().remove(&key, revision));
             }
             Type::Added | Type::Modified => match transport::parse::<T>(&object) {
-                Ok(mut parsed) => {
-                    (self.trim)(&mut parsed);
-                    changes.extend(self.store.write().put(parsed, revision));
+                Ok(parsed) => {
+                    let json = self.many.then_some(&*object.json);
+                    changes.extend(self.store.write().put(parsed, json, revision));
                 }
                 Err(error) => tracing::warn!(%error, "object passed over"),
             },

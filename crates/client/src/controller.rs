@@ -69,7 +69,7 @@ pub type WakeKeys = fn(&Cache, &Changed<'_>) -> Vec<Key>;
 
 #[derive(Clone, Copy)]
 enum How {
-    Own,
+    Own(fn(&Changed<'_>) -> bool),
     OwnerOf,
     Keys(WakeKeys),
 }
@@ -78,7 +78,13 @@ impl Wake {
     /// A change of an object of `kind` wakes its own key.
     #[must_use]
     pub const fn own(kind: &'static str) -> Self {
-        Self { kind, how: How::Own }
+        Self::own_if(kind, |_| true)
+    }
+
+    /// The same for changes that `matters` picks, where most objects of the kind are nothing to the controller.
+    #[must_use]
+    pub const fn own_if(kind: &'static str, matters: fn(&Changed<'_>) -> bool) -> Self {
+        Self { kind, how: How::Own(matters) }
     }
 
     /// A change of an object of `kind` wakes its controlling owner, if that is of our kind.
@@ -118,9 +124,9 @@ pub async fn run<C: Controller>(
         let how = wake.how;
         cache.on_change_of(wake.kind, move |change| {
             if !leading2.is_cancelled() {
-                let line = Line::of(&change.key.namespace, is_asked(change));
-                let keys = woken(how, own, &cache2, change).into_iter();
-                keys.for_each(|key| queue.add_to(line, key));
+                for key in woken(how, own, &cache2, change) {
+                    queue.add_to(Line::of(&change.key.namespace, is_asked(change)), key);
+                }
             }
         });
     }
@@ -151,13 +157,13 @@ fn is_asked(change: &Changed<'_>) -> bool {
 }
 
 fn own_kind(wakes: &[Wake]) -> &'static str {
-    let own = wakes.iter().find(|wake| matches!(wake.how, How::Own));
+    let own = wakes.iter().find(|wake| matches!(wake.how, How::Own(_)));
     own.expect("a controller has a kind of its own").kind
 }
 
 fn woken(how: How, own: &str, cache: &Cache, change: &Changed<'_>) -> Vec<Key> {
     match how {
-        How::Own => vec![change.key.clone()],
+        How::Own(matters) => matters(change).then(|| change.key.clone()).into_iter().collect(),
         How::Keys(keys) => keys(cache, change),
         How::OwnerOf => {
             let mut keys: Vec<Key> = Vec::new();

@@ -9,7 +9,8 @@
 //! when the API server does not keep up. One object may cause a burst of 25 events, then one in
 //! five minutes, as upstream.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
+use std::hash::{BuildHasher as _, Hash};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,15 +21,13 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use serde_json::json;
 use tokio::sync::mpsc;
 
-use crate::transport::{Client, Error, Kind, Object as _, Patch};
+use crate::transport::{Client, Error, Kind, Patch};
 
 const CHANNEL_EVENTS_MAX: usize = 1024;
 /// How many that wait are looked at together.
 const TOGETHER: usize = 64;
-/// How many different events are remembered for counting.
-const REMEMBERED_EVENTS_MAX: usize = 4096;
-/// How many objects are remembered for rate limits.
-const REMEMBERED_OBJECTS_MAX: usize = 4096;
+/// How many different events are remembered for counting, and how many objects for rate limits.
+const REMEMBERED_MAX: usize = 4096;
 const BURST_EVENTS: f64 = 25.0;
 const REFILL: Duration = Duration::from_secs(300);
 /// The longest text the API takes, in bytes.
@@ -116,7 +115,8 @@ async fn send_new(client: &Client, writes: Vec<Write>) {
     let items = writes.into_iter().filter_map(|write| {
         let Write::Create(event) = write else { return None };
         let namespace = event.metadata.namespace.clone().unwrap_or_default();
-        Some(client.creation(&Kind::of::<Event>(), &namespace, event.body().to_string().into()))
+        let json = serde_json::to_vec(&event).expect("an API type is always JSON");
+        Some(client.creation(&Kind::of::<Event>(), &namespace, json.into()))
     });
     let items: Vec<_> = items.collect();
     if items.is_empty() {
@@ -147,10 +147,8 @@ enum Write {
 
 #[derive(Debug)]
 struct Entry {
-    namespace: String,
     name: String,
     count: i32,
-    used: u64,
 }
 
 #[derive(Debug)]
@@ -159,18 +157,43 @@ struct Bucket {
     filled: Duration,
 }
 
+/// What was used lately, by a hash of what it is about. When it is full, the older half is forgotten.
+#[derive(Debug)]
+struct Lately<V> {
+    all: HashMap<u64, (u64, V)>,
+    uses: u64,
+}
+
+impl<V> Lately<V> {
+    fn new() -> Self {
+        Self { all: HashMap::new(), uses: 0 }
+    }
+
+    /// What is remembered of something, or else `first`.
+    fn of(&mut self, about: impl Hash, first: V) -> &mut V {
+        self.uses += 1;
+        if self.all.len() >= REMEMBERED_MAX {
+            let median = self.uses - REMEMBERED_MAX as u64 / 2;
+            self.all.retain(|_, (used, _)| *used >= median);
+        }
+        let key = self.all.hasher().hash_one(about);
+        let (used, value) = self.all.entry(key).or_insert((0, first));
+        *used = self.uses;
+        value
+    }
+}
+
 /// The events written so far: pure.
 #[derive(Debug)]
 struct Book {
     host: String,
-    entries: BTreeMap<String, Entry>,
-    buckets: BTreeMap<String, Bucket>,
-    uses: u64,
+    entries: Lately<Entry>,
+    buckets: Lately<Bucket>,
 }
 
 impl Book {
     fn new(host: &str) -> Self {
-        Self { host: host.to_owned(), entries: BTreeMap::new(), buckets: BTreeMap::new(), uses: 0 }
+        Self { host: host.to_owned(), entries: Lately::new(), buckets: Lately::new() }
     }
 
     /// What is to be written of some. What was said several times meanwhile has its last count written, not each.
@@ -190,41 +213,28 @@ impl Book {
             return None;
         }
         truncate(&mut said.message);
-        self.uses += 1;
+        // The time in nanoseconds, and our own count: two events of one moment differ.
+        let unique = said.at.as_nanosecond().unsigned_abs() + u128::from(self.entries.uses);
         // The same is said of an object again, whatever else has changed of it.
-        let about = ObjectReference { resource_version: None, ..said.about.clone() };
-        let key = format!("{about:?}|{}|{}|{}", said.severity, said.reason, said.message);
-        if let Some(entry) = self.entries.get_mut(&key) {
-            entry.count += 1;
-            entry.used = self.uses;
-            let patch = json!({"count": entry.count, "lastTimestamp": Time(said.at)});
-            let (namespace, name) = (entry.namespace.clone(), entry.name.clone());
-            return Some(Write::Raise { namespace, name, patch });
+        let ObjectReference { kind, namespace, name, uid, field_path, .. } = &said.about;
+        let what =
+            (kind, namespace, name, uid, field_path, said.severity, &said.reason, &said.message);
+        let name = format!("{}.{unique:x}", name.as_deref().unwrap_or_default());
+        let entry = self.entries.of(what, Entry { name, count: 0 });
+        entry.count += 1;
+        let namespace = namespace.as_deref().filter(|ns| !ns.is_empty()).unwrap_or("default");
+        let (namespace, name) = (namespace.to_owned(), entry.name.clone());
+        if entry.count == 1 {
+            return Some(Write::Create(Box::new(self.event(said, namespace, name))));
         }
-        let event = self.event(said);
-        let entry = Entry {
-            namespace: event.metadata.namespace.clone().unwrap_or_default(),
-            name: event.metadata.name.clone().unwrap_or_default(),
-            count: 1,
-            used: self.uses,
-        };
-        if self.entries.len() >= REMEMBERED_EVENTS_MAX {
-            let median = self.uses.saturating_sub(REMEMBERED_EVENTS_MAX as u64 / 2);
-            self.entries.retain(|_, entry| entry.used >= median);
-        }
-        self.entries.insert(key, entry);
-        Some(Write::Create(Box::new(event)))
+        let patch = json!({"count": entry.count, "lastTimestamp": Time(said.at)});
+        Some(Write::Raise { namespace, name, patch })
     }
 
-    fn event(&self, said: Said) -> Event {
-        let namespace = said.about.namespace.clone().filter(|ns| !ns.is_empty());
-        let namespace = namespace.unwrap_or_else(|| "default".to_owned());
-        let about = said.about.name.clone().unwrap_or_default();
-        // The time in nanoseconds, and our own count: two events of one moment differ.
-        let unique = said.at.as_nanosecond().unsigned_abs() + u128::from(self.uses);
+    fn event(&self, said: Said, namespace: String, name: String) -> Event {
         Event {
             metadata: ObjectMeta {
-                name: Some(format!("{about}.{unique:x}")),
+                name: Some(name),
                 namespace: Some(namespace),
                 ..Default::default()
             },
@@ -246,18 +256,14 @@ impl Book {
     }
 
     fn forget(&mut self, write: &Write) {
-        if let Write::Raise { namespace, name, .. } = write {
-            self.entries.retain(|_, e| e.namespace != *namespace || e.name != *name);
+        if let Write::Raise { name, .. } = write {
+            self.entries.all.retain(|_, (_, entry)| entry.name != *name);
         }
     }
 
     fn allowed(&mut self, about: &ObjectReference, now: Duration) -> bool {
-        let key = format!("{:?}/{:?}/{:?}", about.kind, about.namespace, about.name);
-        if self.buckets.len() >= REMEMBERED_OBJECTS_MAX && !self.buckets.contains_key(&key) {
-            self.buckets.retain(|_, b| now.saturating_sub(b.filled) < REFILL);
-        }
-        let bucket =
-            self.buckets.entry(key).or_insert(Bucket { tokens: BURST_EVENTS, filled: now });
+        let full = Bucket { tokens: BURST_EVENTS, filled: now };
+        let bucket = self.buckets.of((&about.kind, &about.namespace, &about.name), full);
         let gained = now.saturating_sub(bucket.filled).as_secs_f64() / REFILL.as_secs_f64();
         bucket.tokens = (bucket.tokens + gained).min(BURST_EVENTS);
         bucket.filled = now;
@@ -332,5 +338,16 @@ mod tests {
         let mut text = "ä".repeat(600);
         truncate(&mut text);
         assert!(text.len() <= MESSAGE_BYTES_MAX && text.ends_with("ä..."));
+    }
+
+    #[test]
+    fn of_very_many_objects_only_the_latest_are_remembered() {
+        let mut lately = Lately::new();
+        for object in 1..=3 * REMEMBERED_MAX {
+            *lately.of(0_usize, 0) += 1;
+            lately.of(object, 0);
+        }
+        assert!(lately.all.len() <= REMEMBERED_MAX);
+        assert_eq!(*lately.of(0_usize, 0), 3 * REMEMBERED_MAX);
     }
 }

@@ -70,5 +70,5 @@ objects! {
     rbac: ClusterRole ClusterRoleBinding Role RoleBinding;
     resource: DeviceClass ResourceClaim ResourceClaimTemplate ResourceSlice;
     scheduling: PriorityClass;
-    storage: CSIDriver CSINode StorageClass VolumeAttachment VolumeAttributesClass;
+    storage: CSIDriver CSINode CSIStorageCapacity StorageClass VolumeAttachment VolumeAttributesClass;
 }

@@ -7,7 +7,7 @@
 //! `add` from anywhere; a worker loops `next().await`, works, then calls `done` (and `retry` or
 //! `forget` first). A key added while it is worked on comes again after `done`.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,6 +49,8 @@ pub struct Pending<K> {
     turns: VecDeque<Line>,
     waiting: BTreeMap<K, Line>,
     later: BTreeMap<K, Duration>,
+    /// The same, by when they are due.
+    agenda: BTreeSet<(Duration, K)>,
     /// Where a key goes that was added while it is worked on.
     running: BTreeMap<K, Option<Line>>,
     failures: BTreeMap<K, u32>,
@@ -61,6 +63,7 @@ impl<K> Default for Pending<K> {
             turns: VecDeque::new(),
             waiting: BTreeMap::new(),
             later: BTreeMap::new(),
+            agenda: BTreeSet::new(),
             running: BTreeMap::new(),
             failures: BTreeMap::new(),
         }
@@ -93,19 +96,22 @@ impl<K: Ord + Clone> Pending<K> {
 
     /// The key needs work at `due`, or earlier when it was promised earlier.
     pub fn add_at(&mut self, key: K, due: Duration) {
-        let at = self.later.entry(key).or_insert(due);
-        *at = due.min(*at);
+        if self.later.get(&key).is_some_and(|promised| *promised <= due) {
+            return;
+        }
+        if let Some(promised) = self.later.insert(key.clone(), due) {
+            self.agenda.remove(&(promised, key.clone()));
+        }
+        self.agenda.insert((due, key));
     }
 
     /// The next key to work on at `now`.
     pub fn take(&mut self, now: Duration) -> Option<K> {
-        if self.later.values().any(|at| *at <= now) {
-            let due: Vec<K> =
-                self.later.iter().filter(|(_, at)| **at <= now).map(|(k, _)| k.clone()).collect();
-            for key in due {
-                self.later.remove(&key);
-                self.add(key);
-            }
+        while self.next_due().is_some_and(|due| due <= now)
+            && let Some((_, key)) = self.agenda.pop_first()
+        {
+            self.later.remove(&key);
+            self.add(key);
         }
         loop {
             let line = self.turns.pop_front()?;
@@ -127,7 +133,7 @@ impl<K: Ord + Clone> Pending<K> {
     /// When the first delayed key is due.
     #[must_use]
     pub fn next_due(&self) -> Option<Duration> {
-        self.later.values().min().copied()
+        self.agenda.first().map(|(due, _)| *due)
     }
 
     /// The work on a key has ended.

@@ -14,7 +14,7 @@ pub(crate) const NODE: [&str; 7] = [
 ];
 
 /// The parts of a pod that are read; [`trim`] takes more out of it.
-pub(crate) const POD: [&str; 33] = [
+pub(crate) const POD: [&str; 34] = [
     "metadata",
     "spec.affinity.nodeAffinity",
     "spec.containers.name",
@@ -28,6 +28,7 @@ pub(crate) const POD: [&str; 33] = [
     "spec.initContainers.restartPolicy",
     "spec.nodeName",
     "spec.resourceClaims",
+    "spec.resources.requests",
     "spec.subdomain",
     "spec.tolerations",
     "spec.volumes.ephemeral",
@@ -60,6 +61,10 @@ pub(crate) fn trim(pod: &mut Pod) {
         volumes.retain(|v| v.persistent_volume_claim.is_some() || v.ephemeral.is_some());
         volumes.shrink_to_fit();
     }
+    // Lists are read with room for four, and these have large items.
+    pod.spec.iter_mut().for_each(|spec| spec.containers.shrink_to_fit());
+    let statuses = pod.status.iter_mut().flat_map(|status| &mut status.container_statuses);
+    statuses.for_each(Vec::shrink_to_fit);
 }
 
 #[cfg(test)]

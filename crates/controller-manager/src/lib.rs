@@ -13,6 +13,8 @@ use client::controller;
 use client::lease::{Election, lead};
 use client::{Cache, Client, Controller, Executor, Recorder, Select};
 use daemon::{Channel, Context, Running};
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
 use k8s_openapi::api::admissionregistration::v1::ValidatingAdmissionPolicy;
 use k8s_openapi::api::apps::v1::{
     ControllerRevision, DaemonSet, Deployment, ReplicaSet, StatefulSet,
@@ -60,7 +62,7 @@ use controllers::endpoints::{EndpointsLeft, EndpointsObjects};
 use controllers::endpointslice::EndpointSlices;
 use controllers::endpointslice::mirroring::EndpointsMirror;
 use controllers::ephemeral::EphemeralVolumes;
-use controllers::eviction::PodEviction;
+use controllers::eviction::{PodEviction, troubled};
 use controllers::ipam::{self, NodeRanges, range_of};
 use controllers::job::Jobs;
 use controllers::job::strays::StrayPods;
@@ -151,17 +153,17 @@ async fn work(client: Client, ctx: Context, leading: CancellationToken) {
     Pulses::listen(&cache, &inner.clock);
     macro_rules! start {
         ($($controller:ty),* $(,)?) => {
-            tokio::join!($(
+            [$(
                 controller::run::<$controller>(
                     cache.clone(),
                     executor.named(&source(<$controller as Controller>::NAME)),
                     inner.clone(),
                     leading.clone(),
-                )
-            ),*, loops(&client, &cache, &executor, &inner, &leading))
+                ).boxed()
+            ),*]
         };
     }
-    let _ended = start!(
+    let controllers = start!(
         Deployments,
         ReplicaSets,
         ReplicationControllers,
@@ -199,6 +201,10 @@ async fn work(client: Client, ctx: Context, leading: CancellationToken) {
         DeviceEviction,
         PolicyStatus,
     );
+    // Unlike a join, this asks only those that were woken.
+    let all = FuturesUnordered::from_iter(controllers);
+    all.push(loops(&client, &cache, &executor, &inner, &leading).boxed());
+    all.count().await;
 }
 
 /// The controllers whose work is no decision about one object.
@@ -253,13 +259,14 @@ fn cache(client: &Client, ctx: &Context) -> Cache {
             Select::all().index("owner", owner_uids).index("namespace", namespace_of),
         )
         .kind::<Pod>(
-            Select::all()
+            Select::many()
                 .project(&kept::POD)
                 .trim(kept::trim)
                 .index("owner", owner_uids)
                 .index("namespace", namespace_of)
                 .index("orphans", orphaned)
                 .index("node", node)
+                .index("stage", controllers::podgc::stage_of)
                 .index("claim", claims_of)
                 .index("resource-claim", controllers::devices::used_by),
         )
@@ -269,7 +276,12 @@ fn cache(client: &Client, ctx: &Context) -> Cache {
         .kind::<Namespace>(Select::all())
         .kind::<ServiceAccount>(Select::all())
         .kind::<ConfigMap>(Select::all().fields("metadata.name=kube-root-ca.crt"))
-        .kind::<Node>(Select::all().project(&kept::NODE).index("range", range_of))
+        .kind::<Node>(
+            Select::many()
+                .project(&kept::NODE)
+                .index("range", range_of)
+                .index("troubled", troubled),
+        )
         .kind::<PersistentVolumeClaim>(Select::all().index("namespace", namespace_of))
         .kind::<PersistentVolume>(Select::all().index("claim", controllers::volumes::claim_of))
         .kind::<ServiceCIDR>(Select::all())
@@ -291,6 +303,6 @@ fn cache(client: &Client, ctx: &Context) -> Cache {
         .kind::<HorizontalPodAutoscaler>(Select::all())
         .kind::<APIService>(Select::all())
         .kind::<CertificateSigningRequest>(Select::all())
-        .kind::<Lease>(Select::all().namespace("kube-node-lease").project(&["spec.renewTime"]))
+        .kind::<Lease>(Select::many().namespace("kube-node-lease").project(&["spec.renewTime"]))
         .start(ctx)
 }

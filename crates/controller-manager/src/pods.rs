@@ -62,6 +62,12 @@ pub fn available_in(pod: &Pod, min_ready_s: i32, now: Timestamp) -> Option<i64> 
     Some((i64::from(min_ready_s) - (now.as_second() - since.as_second())).max(0))
 }
 
+/// `spec.nodeName`, empty if absent.
+#[must_use]
+pub fn node_of(pod: &Pod) -> &str {
+    pod.spec.as_ref().and_then(|s| s.node_name.as_deref()).unwrap_or_default()
+}
+
 /// `status.phase`, empty if absent.
 #[must_use]
 pub fn phase(pod: &Pod) -> &str {
@@ -87,7 +93,7 @@ fn restarts(pod: &Pod) -> i32 {
 }
 
 /// Orders pods so that those come first whose deletion is missed least (upstream's `ActivePods`): not on a node,
-/// pending, not ready, of low deletion cost, ready for a short time, often restarted, young.
+/// pending, not ready, of low deletion cost, on a node with many of the others, ready for a short time, often restarted, young.
 pub fn rank_for_deletion(pods: &mut [&Pod]) {
     let cost = |pod: &Pod| -> i64 {
         let annotations = pod.metadata.annotations.as_ref();
@@ -99,16 +105,17 @@ pub fn rank_for_deletion(pods: &mut [&Pod]) {
         "Unknown" => 1,
         _ => 2,
     };
-    let on_node = |pod: &Pod| {
-        pod.spec.as_ref().is_some_and(|s| s.node_name.as_ref().is_some_and(|n| !n.is_empty()))
-    };
+    let on_node = |pod: &Pod| !node_of(pod).is_empty();
     let ready_since = |pod: &Pod| {
         condition(pod, "Ready").and_then(|c| c.last_transition_time.as_ref()).map(|t| t.0)
     };
     let created = |pod: &Pod| pod.metadata.creation_timestamp.as_ref().map(|t| t.0);
+    let mut on_nodes: BTreeMap<&str, usize> = BTreeMap::new();
+    pods.iter().for_each(|pod| *on_nodes.entry(node_of(pod)).or_default() += 1);
     pods.sort_by(|a, b| {
         (on_node(a), phase_rank(a), is_ready(a), cost(a))
             .cmp(&(on_node(b), phase_rank(b), is_ready(b), cost(b)))
+            .then_with(|| on_nodes[node_of(b)].cmp(&on_nodes[node_of(a)]))
             .then_with(|| ready_since(b).cmp(&ready_since(a)))
             .then_with(|| restarts(b).cmp(&restarts(a)))
             .then_with(|| created(b).cmp(&created(a)))
@@ -155,7 +162,7 @@ pub fn claim<T: Object, O: Object>(
     }
     let plan = plan.each(orphans, |one| {
         let owners = json!({"metadata": {"ownerReferences": [controlled_by(owner)]}});
-        Action::merge(&**one, owners)
+        Action::strategic(&**one, owners)
     });
     let plan = plan.each(lost, |one| {
         let owners = json!([{"$patch": "delete", "uid": owner.metadata().uid}]);

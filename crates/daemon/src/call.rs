@@ -143,10 +143,8 @@ impl Way {
         };
         stream.set_nodelay(true)?;
         let Some(tls) = &self.tls else { return Ok(Box::new(stream)) };
-        let name = tls.server_name.as_deref().unwrap_or(&self.host);
-        let name = ServerName::try_from(name.trim_matches(['[', ']']).to_owned())?;
         let connector = TlsConnector::from(Arc::new(config(tls, self.unproved)?));
-        Ok(Box::new(connector.connect(name, stream).await?))
+        Ok(Box::new(connector.connect(tls.name(&self.host)?, stream).await?))
     }
 
     /// The client that keeps this way's connections.

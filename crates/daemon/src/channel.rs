@@ -4,15 +4,19 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, bail, ensure};
 use http::header::{AUTHORIZATION, HeaderValue};
-use http::{Request, Response};
+use http::{Request, Response, Uri};
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
 use parking_lot::RwLock;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, ServerName};
 use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_util::either::Either;
 use tonic::body::Body;
-use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity};
+use tonic::transport::Endpoint;
 use tower::util::BoxCloneSyncService;
 use tower::{Service, ServiceExt};
 
@@ -45,43 +49,67 @@ const PULSE: Pulse = Pulse { every: Duration::from_secs(10), timeout: Duration::
 /// Where there are others to turn to.
 const QUICK: Pulse = Pulse { every: Duration::from_secs(3), timeout: Duration::from_secs(3) };
 
-/// A channel to `url` (`https://host:port`, or `http://` on loopback), made when first used and
-/// again whenever it breaks.
+/// A channel to `urls` (`https://host:port`, or `http://` on loopback), made when first used and
+/// again whenever it breaks. Of several with commas between any will do, as for [`connect_any`].
 ///
 /// # Errors
 /// When the URL or the certificates cannot be used.
-pub fn connect(url: &str, tls: Option<&ClientTls>) -> anyhow::Result<Channel> {
-    connect_with(url, tls, PULSE)
+pub fn connect(urls: &str, tls: Option<&ClientTls>) -> anyhow::Result<Channel> {
+    let urls: Vec<String> = urls.split(',').map(|url| url.trim().to_owned()).collect();
+    if let [url] = urls.as_slice() {
+        return connect_with(url, tls, PULSE);
+    }
+    for url in &urls {
+        // A mistake shows now, not on the day when the first server is lost.
+        connect_with(url, tls, QUICK)?;
+    }
+    connect_any(&Servers::new(urls), tls)
 }
 
-/// As [`connect`], for those who have to notice sooner that nobody is there.
+/// As [`connect`] to one server, for those who have to notice sooner that nobody is there.
 ///
 /// # Errors
 /// When the URL or the certificates cannot be used.
 pub fn connect_with(url: &str, tls: Option<&ClientTls>, pulse: Pulse) -> anyhow::Result<Channel> {
-    let mut endpoint = Endpoint::from_shared(url.to_owned())
-        .with_context(|| format!("endpoint {url:?}"))?
+    let uri: Uri = url.parse().with_context(|| format!("endpoint {url:?}"))?;
+    let host = uri.host().with_context(|| format!("endpoint {url:?} names no host"))?;
+    let secure = match (uri.scheme_str(), tls) {
+        (Some("https"), Some(tls)) => {
+            Some(secure(host, tls).with_context(|| format!("TLS towards {url}"))?)
+        }
+        (Some("https"), None) => bail!("endpoint {url:?}: no authority is configured for TLS"),
+        (Some("http"), _) => None,
+        _ => bail!("endpoint {url:?} begins with neither https:// nor http://"),
+    };
+    // TLS is not left to tonic, since what leaves together has to be gathered before it is encrypted.
+    let port = uri.port_u16().unwrap_or(if secure.is_some() { 443 } else { 80 });
+    let endpoint = Endpoint::from_shared(format!("http://{host}:{port}"))?
+        .origin(uri)
         .connect_timeout(CONNECT_TIMEOUT)
         .http2_keep_alive_interval(pulse.every)
         .keep_alive_timeout(pulse.timeout)
         .keep_alive_while_idle(true);
-    if let Some(tls) = tls {
-        let mut config =
-            ClientTlsConfig::new().ca_certificate(Certificate::from_pem(tls.ca.as_bytes()));
-        if let Some((cert, key)) = &tls.identity {
-            config = config.identity(Identity::from_pem(cert.as_bytes(), key.as_bytes()));
-        }
-        if let Some(name) = &tls.server_name {
-            config = config.domain_name(name.clone());
-        }
-        endpoint = endpoint.tls_config(config).with_context(|| format!("TLS towards {url}"))?;
-    }
     let mut tcp = HttpConnector::new();
-    tcp.enforce_http(false);
     tcp.set_nodelay(true);
-    let gathered = |io: TokioIo<TcpStream>| TokioIo::new(Gathered::new(io.into_inner()));
-    let channel = endpoint.connect_with_connector_lazy(tcp.map_response(gathered));
+    let connector = tcp.map_err(BoxError::from).and_then(|io: TokioIo<TcpStream>| async move {
+        let io = match secure {
+            Some((tls, name)) => Either::Left(tls.connect(name, io.into_inner()).await?),
+            None => Either::Right(io.into_inner()),
+        };
+        Ok::<_, BoxError>(TokioIo::new(Gathered::new(io)))
+    });
+    let channel = endpoint.connect_with_connector_lazy(connector);
     Ok(BoxCloneSyncService::new(channel.map_err(|error| TransportError(error.into()))))
+}
+
+/// How to encrypt towards `host`, and the name that its certificate must have.
+fn secure(host: &str, tls: &ClientTls) -> anyhow::Result<(TlsConnector, ServerName<'static>)> {
+    // Without one, those of the machine would be believed.
+    let mut authorities = CertificateDer::pem_slice_iter(tls.ca.as_bytes());
+    ensure!(authorities.next().is_some(), "authority: no CERTIFICATE block");
+    let mut config = crate::call::config(tls, false)?;
+    config.alpn_protocols = vec![b"h2".to_vec()];
+    Ok((Arc::new(config).into(), tls.name(host)?))
 }
 
 /// Servers of which any will do, by their URLs. Clones share the list, which may change.
@@ -113,11 +141,11 @@ impl Servers {
 ///
 /// # Errors
 /// When there is none, or its URL or the certificates cannot be used.
-pub fn connect_any(servers: &Servers, tls: &ClientTls) -> anyhow::Result<Channel> {
+pub fn connect_any(servers: &Servers, tls: Option<&ClientTls>) -> anyhow::Result<Channel> {
     let first = servers.after("").context("no server is known")?;
-    let channel = connect_with(&first, Some(tls), QUICK)?;
+    let channel = connect_with(&first, tls, QUICK)?;
     let current = Arc::new(RwLock::new((first, channel)));
-    let (servers, tls) = (servers.clone(), tls.clone());
+    let (servers, tls) = (servers.clone(), tls.cloned().map(Arc::new));
     Ok(BoxCloneSyncService::new(tower::service_fn(move |request: Request<Body>| {
         let (url, channel) = current.read().clone();
         let (servers, tls, current) = (servers.clone(), tls.clone(), current.clone());
@@ -125,12 +153,12 @@ pub fn connect_any(servers: &Servers, tls: &ClientTls) -> anyhow::Result<Channel
             let answer = channel.oneshot(request).await;
             if answer.is_err()
                 && let Some(next) = servers.after(&url)
-                && let Ok(channel) = connect_with(&next, Some(&tls), QUICK)
+                && let Ok(channel) = connect_with(&next, tls.as_deref(), QUICK)
             {
                 let mut current = current.write();
                 // Others may have noticed before.
                 if current.0 == url {
-                    tracing::info!(lost = url, next, "another API server is asked from now on");
+                    tracing::info!(lost = url, next, "another server is asked from now on");
                     *current = (next, channel);
                 }
             }

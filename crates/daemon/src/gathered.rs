@@ -15,10 +15,10 @@ use bytes::BytesMut;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::io::poll_write_buf;
 
-/// What is held at most.
+/// What is held at most: what TLS takes at once. Larger writes are not copied.
 const HELD_BYTES_MAX: usize = 64 << 10;
-/// Writes that are worth a way of their own: they are not copied.
-const LARGE_BYTES: usize = 8 << 10;
+/// Who has more to say than this gets all the room at once.
+const LITTLE_BYTES: usize = 8 << 10;
 /// Turns after which what is held leaves, whatever else comes.
 const TURNS_MAX: usize = 2;
 
@@ -46,8 +46,7 @@ impl<I: AsyncWrite + Unpin> Gathered<I> {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
         }
-        // Most connections are idle, and need no memory then.
-        (self.held, self.turns) = Default::default();
+        self.turns = 0;
         Poll::Ready(Ok(()))
     }
 }
@@ -82,6 +81,8 @@ impl<I: AsyncWrite + Unpin> AsyncWrite for Gathered<I> {
             return Poll::Ready(Ok(()));
         }
         ready!(this.send(cx))?;
+        // Most connections are idle, and need no memory then.
+        this.held = BytesMut::new();
         Pin::new(&mut this.io).poll_flush(cx)
     }
 
@@ -97,21 +98,25 @@ impl<I: AsyncWrite + Unpin> AsyncWrite for Gathered<I> {
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        let bytes = bufs.iter().map(|buf| buf.len()).sum();
+        let bytes: usize = bufs.iter().map(|buf| buf.len()).sum();
         let first = bufs.iter().find_map(|buf| buf.first());
-        // A server begins with a frame, whose length begins with a zero; a client with a greeting. TLS and answers of HTTP/1 do
-        // otherwise.
+        // A server begins with a frame, whose length begins with a zero; a client with a greeting. Answers of HTTP/1 do otherwise.
         let is_shared = *this.is_shared.get_or_insert(matches!(first, Some(0 | b'P')));
-        let is_direct = !is_shared || bytes >= LARGE_BYTES;
-        if is_direct || this.held.len() + bytes > HELD_BYTES_MAX {
+        let is_direct = !is_shared || bytes >= HELD_BYTES_MAX;
+        if is_direct || this.held.len() == HELD_BYTES_MAX {
             ready!(this.send(cx))?;
         }
         if is_direct {
             return Pin::new(&mut this.io).poll_write_vectored(cx, bufs);
         }
-        bufs.iter().for_each(|buf| this.held.extend_from_slice(buf));
+        let before = this.held.len();
+        let room = if before + bytes > LITTLE_BYTES { HELD_BYTES_MAX } else { LITTLE_BYTES };
+        this.held.reserve(room - before);
+        for buf in bufs {
+            this.held.extend_from_slice(&buf[..buf.len().min(room - this.held.len())]);
+        }
         this.more = true;
-        Poll::Ready(Ok(bytes))
+        Poll::Ready(Ok(this.held.len() - before))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -197,5 +202,16 @@ mod tests {
         let mut io = Gathered::new(Counted::default());
         io.write_all(b"HTTP/1.1 200 OK").await.unwrap();
         assert_eq!(io.io.0, [b"HTTP/1.1 200 OK"]);
+    }
+
+    #[tokio::test]
+    async fn a_long_answer_leaves_in_full_pieces() {
+        let all: Vec<u8> = (0..=250).cycle().take(2 * HELD_BYTES_MAX + 7).collect();
+        let mut io = Gathered::new(Counted::default());
+        for frame in all.chunks(16_393) {
+            io.write_all(frame).await.unwrap();
+        }
+        io.shutdown().await.unwrap();
+        assert_eq!(io.io.0, all.chunks(HELD_BYTES_MAX).collect::<Vec<_>>());
     }
 }

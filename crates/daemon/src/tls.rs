@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 
 use anyhow::{Context as _, bail};
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
 use serde::{Deserialize, Serialize};
@@ -32,6 +32,14 @@ pub struct ClientTls {
     pub identity: Option<(String, String)>,
     /// The name to expect in the server's certificate where it is not the URL's host.
     pub server_name: Option<String>,
+}
+
+impl ClientTls {
+    /// The name to expect in the certificate of `host`, which is as a URL has it.
+    pub(crate) fn name(&self, host: &str) -> anyhow::Result<ServerName<'static>> {
+        let name = self.server_name.as_deref().unwrap_or(host);
+        Ok(ServerName::try_from(name.trim_matches(['[', ']']).to_owned())?)
+    }
 }
 
 /// What a server presents, and which clients it takes, as PEM text.

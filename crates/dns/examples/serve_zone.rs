@@ -25,8 +25,14 @@ async fn main() {
     }
     let ctx = daemon::Context::new(CancellationToken::new());
     let metrics = Metrics::new(&ctx.metrics);
-    dns::serve::start(listen, Arc::new(RwLock::new(zone)), Vec::new(), metrics, &ctx)
-        .await
-        .unwrap();
+    dns::serve::start(
+        listen,
+        Arc::new(RwLock::new(zone)),
+        dns::serve::Servers::new(),
+        metrics,
+        &ctx,
+    )
+    .await
+    .unwrap();
     std::future::pending::<()>().await;
 }

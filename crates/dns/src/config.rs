@@ -22,6 +22,8 @@ pub struct Config {
     pub domain: String,
     /// Servers asked about other names, as `address` or `address:port`; empty for those of `resolv_conf`.
     pub upstream: Vec<String>,
+    /// Servers asked about the names in a domain of their own, each as `corp.example=10.0.0.53`.
+    pub stubs: Vec<String>,
     /// Where this machine's own servers are listed; empty for none.
     pub resolv_conf: String,
 }
@@ -35,6 +37,7 @@ impl Default for Config {
             publish: true,
             domain: "cluster.local".into(),
             upstream: Vec::new(),
+            stubs: Vec::new(),
             resolv_conf: "/etc/resolv.conf".into(),
         }
     }
@@ -49,6 +52,22 @@ impl Config {
         self.listen.parse().with_context(|| {
             format!("listen: {:?} is no address and port such as 10.96.0.10:53", self.listen)
         })
+    }
+
+    /// Who is asked about which names.
+    ///
+    /// # Errors
+    /// When one of `upstream` or `stubs` cannot be read.
+    pub fn servers(&self) -> anyhow::Result<crate::serve::Servers> {
+        let mut all = crate::serve::Servers::from([(String::new(), self.upstreams()?)]);
+        for text in &self.stubs {
+            let stub =
+                text.split_once('=').and_then(|(domain, address)| Some((domain, server(address)?)));
+            let (domain, server) =
+                stub.with_context(|| format!("stubs: {text:?} is not domain=address"))?;
+            all.entry(domain.trim_matches('.').to_ascii_lowercase()).or_default().push(server);
+        }
+        Ok(all)
     }
 
     /// The servers that other names are asked of, never ourselves.
@@ -105,7 +124,7 @@ impl daemon::Config for Config {
             !(self.publish && special),
             "publish: pods cannot reach {ip}; listen at an address of the Services' range, or set publish=false"
         );
-        self.upstreams()?;
+        self.servers()?;
         anyhow::ensure!(!self.domain.trim_matches('.').is_empty(), "domain: must not be empty");
         Ok(())
     }

@@ -67,7 +67,7 @@ async fn answer(config: &Config, channel: Channel, ctx: Context) -> anyhow::Resu
     update(&cache, &dirty, &zone);
     let metrics = Metrics::new(&ctx.metrics);
     let listen = config.address()?;
-    let address = serve::start(listen, zone.clone(), config.upstreams()?, metrics, &ctx).await?;
+    let address = serve::start(listen, zone.clone(), config.servers()?, metrics, &ctx).await?;
     tracing::info!(%address, domain = config.domain, "names are served");
     ctx.health.started();
     if config.publish {

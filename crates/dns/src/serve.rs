@@ -1,8 +1,8 @@
 //! Questions in, answers out: the zone served over UDP and TCP, other names asked of other servers.
 //!
-//! The only file that names hickory.
+//! The only module that names hickory.
 
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -12,29 +12,27 @@ use daemon::Context;
 use hickory_server::Server;
 use hickory_server::net::runtime::Time;
 use hickory_server::proto::op::{
-    Edns, Header, HeaderCounts, Message, Metadata, OpCode, Query as Question, ResponseCode,
+    Edns, Header, HeaderCounts, Metadata, OpCode, Query as Question, ResponseCode,
 };
 use hickory_server::proto::rr::rdata::{A, AAAA, CNAME, NS, PTR, SOA, SRV, TXT};
 use hickory_server::proto::rr::{DNSClass, Name, RData, Record as Packed, RecordType};
 use hickory_server::server::{Request, RequestHandler, ResponseHandler, ResponseInfo};
 use hickory_server::zone_handler::MessageResponseBuilder;
 use parking_lot::RwLock;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpListener, TcpStream, UdpSocket};
-use tokio::sync::Semaphore;
+use tokio::net::{TcpListener, UdpSocket};
 
 use crate::metrics::Metrics;
 use crate::zone::{Answer, Data, Query, Record, Wanted, Zone, answer};
+
+mod upstream;
+
+pub use upstream::Servers;
+use upstream::Upstream;
 
 /// How long answers may be kept; short, since pods come and go.
 const TTL_S: u32 = 5;
 /// The largest UDP answer, which passes every network in one piece.
 const UDP_BYTES_MAX: u16 = 1232;
-/// Questions waiting for other servers at a time.
-const FORWARDED_MAX: usize = 1000;
-/// Other servers that are tried for one question.
-const UPSTREAMS_MAX: usize = 3;
-const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
 /// A TCP client that says nothing for so long is let go.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -48,7 +46,7 @@ const TCP_ANSWERS_MAX: usize = 32;
 pub async fn start(
     listen: SocketAddr,
     zone: Arc<RwLock<Zone>>,
-    upstreams: Vec<SocketAddr>,
+    upstreams: Servers,
     metrics: Metrics,
     ctx: &Context,
 ) -> anyhow::Result<SocketAddr> {
@@ -58,8 +56,7 @@ pub async fn start(
         TcpListener::bind(address).await.with_context(|| format!("listen on tcp {address}"))?;
     let handler = Handler {
         zone,
-        upstreams: upstreams.into_iter().take(UPSTREAMS_MAX).collect(),
-        forwarded: Semaphore::new(FORWARDED_MAX),
+        upstream: Upstream::new(upstreams, ctx.clock.clone()),
         turn: AtomicUsize::new(0),
         metrics,
     };
@@ -81,14 +78,13 @@ pub async fn start(
 
 struct Handler {
     zone: Arc<RwLock<Zone>>,
-    upstreams: Vec<SocketAddr>,
-    forwarded: Semaphore,
+    upstream: Upstream,
     turn: AtomicUsize,
     metrics: Metrics,
 }
 
 /// What is sent back.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Sections {
     code: ResponseCode,
     ours: bool,
@@ -114,7 +110,7 @@ impl RequestHandler for Handler {
         self.metrics.answered(label(sections.code));
         let mut metadata = Metadata::response_from_request(&request.metadata);
         metadata.authoritative = sections.ours;
-        metadata.recursion_available = !self.upstreams.is_empty();
+        metadata.recursion_available = !self.upstream.servers.is_empty();
         metadata.response_code = sections.code;
         let edns = request.edns.as_ref().map(|asked| {
             let mut edns = Edns::new();
@@ -167,7 +163,7 @@ impl Handler {
         let reply = match answer {
             Answer::Ours(reply) => reply,
             Answer::Elsewhere => {
-                return self.elsewhere(question.original().clone()).await;
+                return self.upstream.answer(question.original().clone()).await;
             }
         };
         let asked = question.original().name();
@@ -192,88 +188,14 @@ impl Handler {
             additional: reply.additional.iter().filter_map(pack).collect(),
         };
         if let Some(target) = reply.follow.as_deref().and_then(parse) {
-            let further = self.elsewhere(Question::query(target, question.query_type())).await;
+            let further =
+                self.upstream.answer(Question::query(target, question.query_type())).await;
             sections.answers.extend(further.answers);
         } else if sections.answers.is_empty() {
             sections.authority.extend(start);
         }
         sections
     }
-
-    /// Asks the other servers in turn.
-    async fn elsewhere(&self, question: Question) -> Sections {
-        if self.upstreams.is_empty() {
-            return Sections::failed(ResponseCode::Refused);
-        }
-        let Ok(_permit) = self.forwarded.try_acquire() else {
-            tracing::warn!(most = FORWARDED_MAX, "too many questions wait for other servers");
-            return Sections::failed(ResponseCode::ServFail);
-        };
-        for server in &self.upstreams {
-            let exchange = exchange(*server, question.clone());
-            match tokio::time::timeout(UPSTREAM_TIMEOUT, exchange).await {
-                Ok(Ok(message)) if message.metadata.response_code != ResponseCode::ServFail => {
-                    return Sections {
-                        code: message.metadata.response_code,
-                        ours: false,
-                        answers: message.answers,
-                        authority: message.authorities,
-                        additional: message.additionals,
-                    };
-                }
-                Ok(Ok(_)) => tracing::debug!(%server, "the other server failed"),
-                Ok(Err(error)) => {
-                    tracing::debug!(%server, error = format!("{error:#}"), "no use asking");
-                }
-                Err(_) => tracing::debug!(%server, "no answer in time"),
-            }
-        }
-        Sections::failed(ResponseCode::ServFail)
-    }
-}
-
-/// One question to one server: by UDP, and by TCP if the answer is too long for that.
-async fn exchange(server: SocketAddr, question: Question) -> anyhow::Result<Message> {
-    let mut message = Message::query();
-    message.metadata.recursion_desired = true;
-    message.add_query(question);
-    let mut edns = Edns::new();
-    edns.set_max_payload(UDP_BYTES_MAX);
-    message.set_edns(edns);
-    let bytes = message.to_vec().context("encode question")?;
-    let any: SocketAddr = match server {
-        SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
-        SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
-    };
-    // A socket of its own, thus a port of its own, makes answers hard to forge.
-    let socket = UdpSocket::bind(any).await.context("open socket")?;
-    socket.connect(server).await.context("connect")?;
-    socket.send(&bytes).await.context("ask")?;
-    let mut buffer = [0; UDP_BYTES_MAX as usize];
-    let answer = loop {
-        let length = socket.recv(&mut buffer).await.context("wait for the answer")?;
-        let answer = Message::from_vec(&buffer[..length]);
-        match answer {
-            Ok(answer) if belongs(&answer, &message) => break answer,
-            _ => {} // not to our question
-        }
-    };
-    if !answer.metadata.truncation {
-        return Ok(answer);
-    }
-    let mut stream = TcpStream::connect(server).await.context("connect by TCP")?;
-    stream.write_u16(u16::try_from(bytes.len())?).await.context("ask by TCP")?;
-    stream.write_all(&bytes).await.context("ask by TCP")?;
-    let length = stream.read_u16().await.context("answer by TCP")?;
-    let mut buffer = vec![0; usize::from(length)];
-    stream.read_exact(&mut buffer).await.context("answer by TCP")?;
-    let answer = Message::from_vec(&buffer).context("answer by TCP")?;
-    anyhow::ensure!(belongs(&answer, &message), "the answer is to another question");
-    Ok(answer)
-}
-
-fn belongs(answer: &Message, question: &Message) -> bool {
-    answer.metadata.id == question.metadata.id && answer.queries == question.queries
 }
 
 fn label(code: ResponseCode) -> &'static str {

@@ -98,12 +98,13 @@ fn free() -> SocketAddr {
     UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
 }
 
-/// Another DNS server, which knows every name to be 192.0.2.7.
+/// Another DNS server, which knows every name to be 192.0.2.7, and says each thing only once.
 fn other_server() -> SocketAddr {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     let address = socket.local_addr().unwrap();
     std::thread::spawn(move || {
         let mut buffer = [0; 2000];
+        let mut said = std::collections::HashSet::new();
         while let Ok((length, client)) = socket.recv_from(&mut buffer) {
             // The question without its additional section, which begins after name, type and class.
             let end = 12 + buffer[12..length].iter().position(|b| *b == 0).unwrap() + 5;
@@ -111,8 +112,10 @@ fn other_server() -> SocketAddr {
             answer[2] |= 0x80;
             answer[7] = 1;
             answer[11] = 0;
-            answer.extend_from_slice(&[0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 9, 0, 4, 192, 0, 2, 7]);
-            socket.send_to(&answer, client).unwrap();
+            answer.extend_from_slice(&[0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 99, 0, 4, 192, 0, 2, 7]);
+            if said.insert(buffer[12..end].to_vec()) {
+                socket.send_to(&answer, client).unwrap();
+            }
         }
     });
     address
@@ -147,6 +150,7 @@ async fn run(upstream: Option<SocketAddr>) -> Running {
         listen: server.to_string(),
         publish: false,
         upstream: upstream.iter().map(ToString::to_string).collect(),
+        stubs: vec![format!("Corp.example.={}", other_server())],
         resolv_conf: String::new(),
         ..Config::default()
     };
@@ -212,8 +216,17 @@ async fn other_names_are_asked_of_other_servers() {
     let alias = json!({"type": "ExternalName", "externalName": "example.org"});
     api.put("", "services", web(alias));
     let said = until(server, "web.ns.svc.cluster.local", |said| said.answers == 2).await;
-    assert_eq!(said.addresses, [[192, 0, 2, 7]], "the alias is followed");
+    assert_eq!(said.addresses, [[192, 0, 2, 7]], "the alias is followed, by what was kept");
 
+    ctx.shutdown.cancel();
+    ctx.tasks.join().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stub_is_asked_about_its_domain_alone() {
+    let Running { api: _api, server, ctx } = run(None).await;
+    assert_eq!(until(server, "a.b.corp.example", |_| true).await.addresses, [[192, 0, 2, 7]]);
+    assert_eq!(until(server, "notcorp.example", |_| true).await.code, 5, "refused");
     ctx.shutdown.cancel();
     ctx.tasks.join().await.unwrap();
 }

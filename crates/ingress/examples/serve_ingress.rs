@@ -6,6 +6,10 @@ use serde_json::json;
 use testkit::fake_api::FakeApi;
 use tokio_util::sync::CancellationToken;
 
+/// The daemon's.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 #[tokio::main]
 async fn main() {
     let arguments: Vec<String> = std::env::args().collect();

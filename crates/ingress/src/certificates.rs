@@ -21,7 +21,8 @@ impl Certificates {
     /// Takes those that `ingresses` name among `secrets`. One that cannot be used is told, and left out.
     pub(crate) fn set(&self, ingresses: &[Arc<Ingress>], secrets: &[Arc<Secret>]) {
         let mut hosts = HashMap::new();
-        for ingress in ingresses {
+        // The first that names a host has the last word.
+        for ingress in ingresses.iter().rev() {
             let place = ingress.metadata.namespace.as_ref();
             for tls in ingress.spec.iter().flat_map(|spec| spec.tls.iter().flatten()) {
                 let Some(name) = &tls.secret_name else { continue };

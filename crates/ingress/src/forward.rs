@@ -1,37 +1,28 @@
 //! Passes a request on to a pod, and its answer back.
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context as TaskContext, Poll};
-use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use daemon::Context;
 use daemon::serve::PeerAddress;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
-use http::{Request, Response, StatusCode, Uri, Version};
-use http_body::{Body, Frame, SizeHint};
-use http_body_util::combinators::BoxBody;
-use http_body_util::{BodyExt, Full};
+use http::{Request, Response, StatusCode};
+use http_body_util::{Either, Full};
 use hyper::body::Incoming;
-use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::{TokioExecutor, TokioIo};
-use parking_lot::Mutex;
+use hyper_util::rt::TokioIo;
 
 use crate::certificates::Certificates;
 use crate::limit::Limits;
 use crate::metrics::Metrics;
+use crate::pods::{Failure, Lent, Passed, Pods};
 use crate::routes::{Backend, Routes};
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pods that are tried for one request, as long as none has taken the connection.
 const TRIES: usize = 3;
 /// Headers that are about one connection (RFC 9110, 7.6.1).
-const OF_A_CONNECTION: [HeaderName; 5] = [
+static OF_A_CONNECTION: [HeaderName; 5] = [
     header::CONNECTION,
     header::PROXY_AUTHENTICATE,
     header::TRANSFER_ENCODING,
@@ -39,14 +30,21 @@ const OF_A_CONNECTION: [HeaderName; 5] = [
     HeaderName::from_static("keep-alive"),
 ];
 
-type Answer = Response<BoxBody<Bytes, hyper::Error>>;
+/// Headers that tell a pod who asks, how and for which host.
+const FORWARDED: [HeaderName; 4] = [
+    HeaderName::from_static("x-forwarded-for"),
+    HeaderName::from_static("x-real-ip"),
+    HeaderName::from_static("x-forwarded-proto"),
+    HeaderName::from_static("x-forwarded-host"),
+];
 
-/// Everything that a request meets. Clones share it.
-#[derive(Clone)]
+/// A pod's, or our own.
+type Answer = Response<Either<Passed, Full<Bytes>>>;
+
+/// Everything that a request meets.
 pub(crate) struct Front {
     parts: Arc<Parts>,
-    http1: Client<HttpConnector, Lent>,
-    http2: Client<HttpConnector, Lent>,
+    pods: Pods,
 }
 
 struct Parts {
@@ -58,33 +56,8 @@ struct Parts {
     ctx: Context,
 }
 
-/// A request's body, which can be lent again while nothing of it was read.
-#[derive(Debug, Clone)]
-struct Lent(Arc<Mutex<Incoming>>);
-
-impl Body for Lent {
-    type Data = Bytes;
-    type Error = hyper::Error;
-
-    fn poll_frame(
-        self: Pin<&mut Self>,
-        cx: &mut TaskContext<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
-        Pin::new(&mut *self.0.lock()).poll_frame(cx)
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.0.lock().is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.0.lock().size_hint()
-    }
-}
-
 fn say(status: StatusCode, text: &str) -> Answer {
-    let body = Full::from(format!("{text}\n")).map_err(|never: Infallible| match never {});
-    let mut answer = Response::new(body.boxed());
+    let mut answer = Response::new(Either::Right(Full::from(format!("{text}\n"))));
     *answer.status_mut() = status;
     answer
 }
@@ -98,25 +71,33 @@ fn host<B>(request: &Request<B>) -> String {
     host[..end.unwrap_or(host.len())].to_owned()
 }
 
-/// Removes what was said to this connection only.
-fn trim(headers: &mut HeaderMap) {
-    let named: Vec<HeaderName> = headers
-        .get_all(header::CONNECTION)
-        .iter()
-        .filter_map(|value| value.to_str().ok())
-        .flat_map(|value| value.split(','))
-        .filter_map(|name| name.trim().parse().ok())
-        .collect();
-    for name in OF_A_CONNECTION.iter().chain(&named) {
-        headers.remove(name);
+/// Whether a pod could take a path for one outside of the rule that it fits.
+fn leads_up(path: &str) -> bool {
+    let plain = || path.to_ascii_lowercase().replace("%2e", ".").replace("%2f", "/");
+    (path.contains("..") || path.contains('%')) && plain().split('/').any(|part| part == "..")
+}
+
+/// Browsers send each cookie by itself over HTTP/2; HTTP/1.1 has them in one line (RFC 9113, 8.2.3).
+fn join_cookies(headers: &mut http::HeaderMap) {
+    let all: Vec<_> = headers.get_all(header::COOKIE).iter().map(HeaderValue::as_bytes).collect();
+    if all.len() > 1
+        && let Ok(line) = HeaderValue::from_bytes(&all.join(&b"; "[..]))
+    {
+        headers.insert(header::COOKIE, line);
     }
 }
 
-fn client(http2: bool) -> Client<HttpConnector, Lent> {
-    let mut connector = HttpConnector::new();
-    connector.set_connect_timeout(Some(CONNECT_TIMEOUT));
-    connector.set_nodelay(true);
-    Client::builder(TokioExecutor::new()).http2_only(http2).build(connector)
+/// Removes what was said to this connection only.
+fn trim(headers: &mut HeaderMap) {
+    let listed = headers.get_all(header::CONNECTION);
+    let is_listed = |name: &HeaderName| {
+        let mut all = listed.iter().flat_map(|value| value.as_bytes().split(|b| *b == b','));
+        all.any(|listed| listed.trim_ascii().eq_ignore_ascii_case(name.as_ref()))
+    };
+    let own = headers.keys().filter(|name| OF_A_CONNECTION.contains(name) || is_listed(name));
+    for name in own.cloned().collect::<Vec<_>>() {
+        headers.remove(name);
+    }
 }
 
 impl Front {
@@ -129,12 +110,12 @@ impl Front {
             access_log,
             ctx: ctx.clone(),
         };
-        Self { parts: Arc::new(parts), http1: client(false), http2: client(true) }
+        Self { parts: Arc::new(parts), pods: Pods::new(ctx) }
     }
 
     /// The same with connections to pods of its own, for one core.
     pub(crate) fn apart(&self) -> Self {
-        Self { parts: self.parts.clone(), http1: client(false), http2: client(true) }
+        Self { parts: self.parts.clone(), pods: Pods::new(&self.parts.ctx) }
     }
 
     /// From now on requests go these ways.
@@ -146,17 +127,20 @@ impl Front {
     pub(crate) async fn answer(&self, request: Request<Incoming>, secure: bool) -> Answer {
         let parts = &self.parts;
         let peer = request.extensions().get::<PeerAddress>().map(|peer| peer.0);
-        let (host, path) = (host(&request), request.uri().path().to_owned());
-        let (method, began) = (request.method().clone(), parts.ctx.clock.monotonic());
-        let backend = parts.routes.load().find(&host, &path).cloned();
+        let (host, path) = (host(&request), request.uri().path());
+        let logged = parts
+            .access_log
+            .then(|| (request.method().clone(), path.to_owned(), parts.ctx.clock.monotonic()));
+        let backend = parts.routes.load().find(&host, path).cloned();
         let answer = match &backend {
+            _ if leads_up(path) => say(StatusCode::BAD_REQUEST, "the path has \"..\" in it"),
             None => say(StatusCode::NOT_FOUND, "no Ingress has a rule for this"),
             Some(backend) => self.pass(request, backend, &host, peer, secure).await,
         };
         let status = answer.status().as_u16();
         let ingress = backend.as_ref().map_or("", |backend| backend.ingress.as_str());
         parts.metrics.answered(ingress, status);
-        if parts.access_log {
+        if let Some((method, path, began)) = logged {
             let ms = parts.ctx.clock.monotonic().saturating_sub(began).as_millis();
             let peer = peer.map(|peer| peer.ip().to_string());
             tracing::info!(peer, %method, host, path, ingress, status, ms, "request");
@@ -181,9 +165,8 @@ impl Front {
             }
             return answer;
         }
-        let now = parts.ctx.clock.monotonic();
         if let (Some(rate), Some(peer)) = (backend.rate, peer)
-            && !parts.limits.allow(peer.ip(), &backend.ingress, rate, now)
+            && !parts.limits.allow(peer.ip(), &backend.ingress, rate, parts.ctx.clock.monotonic())
         {
             return say(StatusCode::TOO_MANY_REQUESTS, "too many requests");
         }
@@ -201,10 +184,15 @@ impl Front {
         peer: Option<SocketAddr>,
         secure: bool,
     ) -> Answer {
-        let upgrade = request.headers().get(header::UPGRADE).cloned();
+        // With HTTP/2 in a tunnel, a client could ask the pod for any path.
+        let is_h2c = |to: &HeaderValue| {
+            to.as_bytes().windows(3).any(|word| word.eq_ignore_ascii_case(b"h2c"))
+        };
+        let upgrade = request.headers().get(header::UPGRADE).filter(|to| !is_h2c(to)).cloned();
         let client_side = upgrade.is_some().then(|| hyper::upgrade::on(&mut request));
         let (mut head, body) = request.into_parts();
         trim(&mut head.headers);
+        join_cookies(&mut head.headers);
         if let Some(protocol) = upgrade {
             head.headers.insert(header::UPGRADE, protocol);
             head.headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
@@ -212,14 +200,9 @@ impl Front {
         let peer = peer.map(|peer| peer.ip().to_string()).unwrap_or_default();
         let scheme = if secure { "https" } else { "http" };
         // What a client says of itself here would be believed by the pod.
-        for (name, value) in [
-            ("x-forwarded-for", peer.as_str()),
-            ("x-real-ip", &peer),
-            ("x-forwarded-proto", scheme),
-            ("x-forwarded-host", host),
-        ] {
+        for (name, value) in FORWARDED.into_iter().zip([&peer, &peer, scheme, host]) {
             if let Ok(value) = HeaderValue::from_str(value) {
-                head.headers.insert(HeaderName::from_static(name), value);
+                head.headers.insert(name, value);
             }
         }
         if let Some(authority) = head.uri.authority()
@@ -227,34 +210,24 @@ impl Front {
         {
             head.headers.insert(header::HOST, value);
         }
-        let body = Lent(Arc::new(Mutex::new(body)));
-        let client = if backend.http2 { &self.http2 } else { &self.http1 };
+        // A client of HTTP/1.0 need name no host, but we do.
+        head.headers.entry(header::HOST).or_insert(HeaderValue::from_static("localhost"));
+        let body = Lent::from(body);
         let first = rand::random_range(0..backend.endpoints.len());
         let all = backend.endpoints.iter().cycle().skip(first);
-        let tries = TRIES.min(backend.endpoints.len());
-        for (n, endpoint) in all.take(tries).enumerate() {
-            let path = head.uri.path_and_query().map_or("/", |path| path.as_str());
-            let Ok(uri) = format!("http://{endpoint}{path}").parse::<Uri>() else {
-                return say(StatusCode::BAD_REQUEST, "the path cannot be read");
+        for endpoint in all.take(TRIES.min(backend.endpoints.len())) {
+            let answer = async {
+                match backend.http2 {
+                    true => Box::pin(self.pods.http2(*endpoint, &head, &body)).await,
+                    false => self.pods.http1(*endpoint, &head, &body).await,
+                }
             };
-            let mut request = Request::new(body.clone());
-            *request.method_mut() = head.method.clone();
-            *request.uri_mut() = uri;
-            *request.headers_mut() = match n + 1 < tries {
-                true => head.headers.clone(),
-                false => std::mem::take(&mut head.headers),
-            };
-            if backend.http2 {
-                *request.version_mut() = Version::HTTP_2;
-                request.headers_mut().remove(header::HOST);
-            }
-            match tokio::time::timeout(backend.timeout, client.request(request)).await {
+            match tokio::time::timeout(backend.timeout, answer).await {
                 Ok(Ok(answer)) => return self.back(answer, client_side),
-                // Nobody has seen the request.
-                Ok(Err(error)) if error.is_connect() => {
+                Ok(Err(Failure::Unreached(error))) => {
                     tracing::info!(%endpoint, %error, "pod does not take the connection");
                 }
-                Ok(Err(error)) => {
+                Ok(Err(Failure::Broken(error))) => {
                     tracing::info!(%endpoint, %error, "pod does not answer");
                     return say(StatusCode::BAD_GATEWAY, "the pod has not answered");
                 }
@@ -267,12 +240,12 @@ impl Front {
     /// The pod's answer for the client. If they change to another protocol, as WebSockets do, what each says is copied.
     fn back(
         &self,
-        mut answer: Response<Incoming>,
+        mut answer: Response<Passed>,
         client: Option<hyper::upgrade::OnUpgrade>,
     ) -> Answer {
         if answer.status() != StatusCode::SWITCHING_PROTOCOLS {
             trim(answer.headers_mut());
-            return answer.map(BodyExt::boxed);
+            return answer.map(Either::Left);
         }
         if let Some(client) = client {
             let pod = hyper::upgrade::on(&mut answer);
@@ -283,6 +256,6 @@ impl Front {
                 let _ended = tokio::io::copy_bidirectional(&mut client, &mut pod).await;
             });
         }
-        answer.map(BodyExt::boxed)
+        answer.map(Either::Left)
     }
 }

@@ -1,6 +1,6 @@
 //! The cluster's edge: Ingresses served over HTTP and TLS.
 //!
-//! [`routes`] says purely which pods a request is for, `forward` passes it on, `certificates` has what is shown for each host.
+//! [`routes`] says purely which pods a request is for, `forward` passes it on over the connections of `pods`, `certificates` has what is shown for each host.
 //! Routes and certificates are replaced as a whole when something changes; requests under way go on as they are.
 
 use std::collections::BTreeSet;
@@ -26,6 +26,7 @@ mod cores;
 mod forward;
 mod limit;
 mod metrics;
+mod pods;
 pub mod routes;
 
 use certificates::Certificates;
@@ -93,7 +94,7 @@ async fn route(config: &Config, channel: Channel, ctx: Context) -> anyhow::Resul
     let cores = cores::start(&ctx)?;
     for (address, secure) in [(&config.http, false), (&config.https, true)] {
         let tls = secure.then(|| certificates.config());
-        let listening = listen(address.parse()?, tls, front.clone(), cores.clone(), ctx.clone());
+        let listening = listen(address.parse()?, tls, front.apart(), cores.clone(), ctx.clone());
         ctx.tasks.part(if secure { "https" } else { "http" }, listening);
     }
     while !ctx.shutdown.is_cancelled() {
@@ -113,7 +114,11 @@ async fn route(config: &Config, channel: Channel, ctx: Context) -> anyhow::Resul
 
 fn ours(cache: &Cache) -> Vec<Arc<Ingress>> {
     let classes = cache.list::<IngressClass>();
-    cache.list::<Ingress>().into_iter().filter(|ingress| is_ours(ingress, &classes)).collect()
+    let mut ours = cache.list::<Ingress>();
+    ours.retain(|ingress| is_ours(ingress, &classes));
+    // The oldest first: a newcomer takes nothing away from it.
+    ours.sort_by_key(|ingress| ingress.metadata.creation_timestamp.clone());
+    ours
 }
 
 fn update(cache: &Cache, front: &Front, certificates: &Certificates) {
@@ -145,10 +150,11 @@ async fn listen(
     };
     tracing::info!(%address, secure = tls.is_some(), "Ingresses are served");
     for (core, listener) in cores.iter().zip(listeners) {
-        let (front, secure) = (front.apart(), tls.is_some());
+        let (front, secure) = (Arc::new(front.apart()), tls.is_some());
         let service = tower::service_fn(move |request: Request<Incoming>| {
             let front = front.clone();
-            async move { Ok::<_, Infallible>(front.answer(request, secure).await) }
+            // Boxed, or the connection would hand all of it on by copying.
+            Box::pin(async move { Ok::<_, Infallible>(front.answer(request, secure).await) })
         });
         let serving = daemon::serve::serve(listener, tls.clone(), service, ctx.clone());
         let _there = core.enter();

@@ -165,7 +165,7 @@ impl Routes {
         }
         for paths in routes.hosts.values_mut() {
             // Stable: of two that are the same, the first Ingress wins.
-            paths.sort_by_key(|path| (std::cmp::Reverse(path.path.len()), !path.exact));
+            paths.sort_by_key(|path| (!path.exact, std::cmp::Reverse(path.path.len())));
         }
         routes
     }
@@ -174,10 +174,9 @@ impl Routes {
     #[must_use]
     pub fn find(&self, host: &str, path: &str) -> Option<&Arc<Backend>> {
         let host = host.to_lowercase();
-        let wildcard = host.split_once('.').map(|(_, rest)| format!("*.{rest}"));
-        let hosts = [Some(host), wildcard, Some(String::new())];
-        let paths = hosts.iter().flatten().filter_map(|host| self.hosts.get(host)).flatten();
-        let found = paths.into_iter().find(|known| known.matches(path));
+        let of = |host: &str| self.hosts.get(host)?.iter().find(|known| known.matches(path));
+        let wildcard = || of(&format!("*.{}", host.split_once('.')?.1));
+        let found = of(&host).or_else(wildcard).or_else(|| of(""));
         found.map(|path| &path.backend).or(self.default.as_ref())
     }
 }

@@ -169,6 +169,28 @@ fn a_request_reaches_a_pod_and_says_who_asks() {
 }
 
 #[test]
+fn a_connection_that_a_pod_closes_costs_only_what_may_not_be_asked_twice() {
+    // It answers the first request of a connection, and closes when it has read the second.
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = listener.local_addr().unwrap().port();
+    std::thread::spawn(move || {
+        for (nth, stream) in listener.incoming().flatten().enumerate() {
+            ask(&stream, "", "\r\n\r\n");
+            ask(&stream, &format!("HTTP/1.1 200 OK\ncontent-length: 2\n\n{nth}!"), "\r\n\r\n");
+        }
+    });
+    with(&cluster(&[port], json!({})), |http, _| {
+        let client = TcpStream::connect(http).unwrap();
+        for expected in ["0!", "1!"] {
+            let answer = ask(&client, "GET / HTTP/1.1\nhost: plain.example\n\n", "!");
+            assert!(answer.ends_with(expected), "{answer}");
+        }
+        let answer = ask(&client, "POST / HTTP/1.1\nhost: plain.example\n\n", "\r\n");
+        assert!(answer.starts_with("HTTP/1.1 502"), "{answer}");
+    });
+}
+
+#[test]
 fn a_host_with_a_certificate_is_served_over_tls() {
     with(&cluster(&[pod()], json!({})), |http, https| {
         let plain = ask(
@@ -217,5 +239,22 @@ fn protocols_can_change_and_clients_are_limited() {
             "",
         );
         assert!(more.starts_with("HTTP/1.1 429"), "{more}");
+    });
+}
+
+#[test]
+fn cookies_are_joined_and_no_way_leads_around_the_rules() {
+    with(&cluster(&[pod()], json!({})), |http, _| {
+        let get = |path: &str| {
+            let more = "connection: close\ncookie: a=1\ncookie: b=2\nupgrade: h2c";
+            ask(
+                TcpStream::connect(http).unwrap(),
+                &format!("GET {path} HTTP/1.1\nhost: plain.example\n{more}\n\n"),
+                "",
+            )
+        };
+        let answer = get("/a..b");
+        assert!(answer.contains("cookie: a=1; b=2") && !answer.contains("h2c"), "{answer}");
+        assert!(get("/open/%2E./closed").starts_with("HTTP/1.1 400"));
     });
 }

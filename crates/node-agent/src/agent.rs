@@ -186,7 +186,7 @@ impl Agent {
     }
 
     async fn tell(self: &Arc<Self>, event: Event) {
-        let (Event::Exit { container } | Event::Oom { container }) = &event;
+        let (Event::Exit { container, .. } | Event::Oom { container }) = &event;
         let mut owner = self.shared.owners.lock().get(container).cloned();
         if owner.is_none() {
             // It ended before its worker had looked.
@@ -196,7 +196,7 @@ impl Agent {
         let inbox = owner.and_then(|uid| self.shared.inboxes.lock().get(&uid).cloned());
         let Some(inbox) = inbox else { return };
         match event {
-            Event::Exit { container } => inbox.exits.lock().insert(container),
+            Event::Exit { container, end } => inbox.exits.lock().insert(container, end).is_none(),
             Event::Oom { container } => inbox.oom.lock().insert(container),
         };
         inbox.wake.notify_one();

@@ -6,7 +6,7 @@
 
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
-use futures::{SinkExt, StreamExt};
+use futures::{SinkExt, StreamExt, TryStreamExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio_tungstenite::WebSocketStream;
@@ -14,11 +14,12 @@ use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 use tokio_tungstenite::tungstenite::http::HeaderValue;
 use tokio_tungstenite::tungstenite::http::header::SEC_WEBSOCKET_PROTOCOL;
-use tonic::{Status, Streaming};
+use tonic::Status;
 use wire::apiserver as pb;
 use wire::apiserver::exec_input::Input;
 use wire::apiserver::exec_output::Output;
 
+use crate::idle::Messages;
 use crate::runtime::Runtime;
 
 const PROTOCOL: &str = "v4.channel.k8s.io";
@@ -97,13 +98,13 @@ impl Attached {
 /// Moves input to a container and its output back, until either says that it is over.
 pub(crate) async fn relay(
     mut attached: Attached,
-    mut input: Streaming<pb::ExecInput>,
+    mut input: Messages<pb::ExecInput>,
     send: &mpsc::Sender<Result<pb::ExecOutput, Status>>,
 ) {
     let mut open = true;
     let end = loop {
         tokio::select! {
-            message = input.message(), if open => match message {
+            message = input.try_next(), if open => match message {
                 Ok(Some(message)) => {
                     let Some(next) = message.input else { continue };
                     match attached.pass(next).await {

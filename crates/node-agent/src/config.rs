@@ -100,6 +100,19 @@ pub struct Config {
     pub image_gc_low_threshold_percent: u8,
     /// Seconds after which an image that no pod uses goes though there is room; 0 for never.
     pub image_maximum_gc_age_s: u32,
+    /// How many images are pulled at once.
+    pub max_parallel_image_pulls: usize,
+    /// Mirrors and certificates of registries for our own containerd, as `<registry>/hosts.toml` below here, if it exists.
+    pub registries_dir: PathBuf,
+    /// Handlers of RuntimeClasses for our own containerd beside `runc` and `crun`: an OCI runtime's program, or a shim as
+    /// `io.containerd.runsc.v1`.
+    pub runtime_handlers: BTreeMap<String, String>,
+    /// How many MiB a container's log has when it is begun anew.
+    pub container_log_max_size_mib: u32,
+    /// How many files of such a log are kept, at least 2.
+    pub container_log_max_files: usize,
+    /// After how many seconds without a byte either way exec, attach and port-forward are ended; 0 for never.
+    pub streaming_connection_idle_timeout_s: u32,
     /// Everything of ours is below here.
     pub data_dir: PathBuf,
     /// Where logs of pods go; empty for `pods` in `data_dir`.
@@ -157,6 +170,12 @@ impl Default for Config {
             image_gc_high_threshold_percent: 85,
             image_gc_low_threshold_percent: 80,
             image_maximum_gc_age_s: 0,
+            max_parallel_image_pulls: 4,
+            registries_dir: "/etc/containerd/certs.d".into(),
+            runtime_handlers: BTreeMap::new(),
+            container_log_max_size_mib: 10,
+            container_log_max_files: 5,
+            streaming_connection_idle_timeout_s: 4 * 3600,
             data_dir: "/var/lib/ironclad/node".into(),
             log_dir: String::new(),
             cgroup_root: "kubepods".into(),
@@ -188,6 +207,15 @@ impl daemon::Config for Config {
                 "shutdown_grace_period_critical_pods_s: {critical} is more than the whole, {all}"
             );
         }
+        ensure!(
+            (1..=1000).contains(&self.max_parallel_image_pulls),
+            "max_parallel_image_pulls: must be from 1 to 1000"
+        );
+        ensure!(
+            self.container_log_max_size_mib > 0,
+            "container_log_max_size_mib: must be at least 1"
+        );
+        ensure!(self.container_log_max_files > 1, "container_log_max_files: must be at least 2");
         self.machine()?;
         if !["NoSwap", "LimitedSwap"].contains(&self.swap_behavior.as_str()) {
             bail!("swap_behavior: {:?} is neither NoSwap nor LimitedSwap", self.swap_behavior);

@@ -22,6 +22,8 @@ use tonic::transport::Channel;
 use crate::{cni, images};
 
 const CONFIG: &str = "config.toml";
+/// Drives every runtime that has the command line of runc.
+const SHIM: &str = "io.containerd.runc.v2";
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often it is seen to that containerd runs.
@@ -42,6 +44,10 @@ pub struct Containerd {
     pub cni_bin_dir: PathBuf,
     /// The `containerd` program.
     pub program: String,
+    /// The program or the shim behind each handler of RuntimeClasses.
+    pub handlers: BTreeMap<String, String>,
+    /// Where it finds mirrors and certificates of registries.
+    pub registries_dir: Option<PathBuf>,
 }
 
 impl Containerd {
@@ -49,7 +55,8 @@ impl Containerd {
     #[must_use]
     pub fn new(dir: &Path, program: &str, cni_bin_dir: &Path) -> Self {
         let (dir, cni_bin_dir) = (dir.to_owned(), cni_bin_dir.to_owned());
-        Self { dir, cni_bin_dir, program: program.to_owned() }
+        let handlers = ["runc", "crun"].map(|name| (name.to_owned(), name.to_owned())).into();
+        Self { dir, cni_bin_dir, program: program.to_owned(), handlers, registries_dir: None }
     }
 
     /// Its socket.
@@ -93,6 +100,7 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
 
 [plugins."io.containerd.grpc.v1.cri"]
   sandbox_image = "{pause}"
+  enable_selinux = {selinux}
   restrict_oom_score_adj = true
   enable_unprivileged_ports = true
   enable_unprivileged_icmp = true
@@ -109,12 +117,11 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
     snapshotter = "overlayfs"
     default_runtime_name = "runc"
 
-    [plugins."io.containerd.grpc.v1.cri".containerd.runtimes.runc]
-      runtime_type = "io.containerd.runc.v2"
-
-      [plugins."io.containerd.grpc.v1.cri".containerd.runtimes.runc.options]
-        SystemdCgroup = false
+  [plugins."io.containerd.grpc.v1.cri".registry]
+    config_path = {registries}
 "#,
+            registries = path(self.registries_dir.clone().unwrap_or_default()),
+            selinux = Path::new("/sys/fs/selinux/enforce").exists(),
             root = path(self.dir.join("root")),
             state = path(self.dir.join("state")),
             socket = path(self.socket()),
@@ -123,6 +130,17 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
             bin = path(self.cni_bin_dir.clone()),
             conf = path(self.cni_dir()),
         );
+        for (name, runtime) in &self.handlers {
+            let table =
+                format!(r#"plugins."io.containerd.grpc.v1.cri".containerd.runtimes.{name:?}"#);
+            let _infallible = match runtime.starts_with("io.containerd.") {
+                true => writeln!(text, "[{table}]\nruntime_type = {runtime:?}"),
+                false => writeln!(
+                    text,
+                    "[{table}]\nruntime_type = {SHIM:?}\n[{table}.options]\nBinaryName = {runtime:?}"
+                ),
+            };
+        }
         text
     }
 
@@ -132,6 +150,10 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
     /// When it cannot be started or does not answer in time.
     #[allow(clippy::zombie_processes)] // it outlives us; `stop` waits for it
     pub async fn start(&self) -> anyhow::Result<Channel> {
+        if std::fs::read_to_string(self.dir.join(CONFIG)).is_ok_and(|had| had != self.config()) {
+            // It reads its settings once. Containers go on without it.
+            self.end_process().await?;
+        }
         let channel = crate::runtime::channel(&self.socket());
         if crate::runtime::answers(&channel).await {
             tracing::info!(socket = %self.socket().display(), "containerd adopted");

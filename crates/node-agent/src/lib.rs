@@ -25,6 +25,7 @@ mod config;
 pub mod containerd;
 pub mod devices;
 pub mod drivers;
+mod idle;
 mod image_gc;
 pub mod images;
 pub mod logs;
@@ -37,6 +38,7 @@ pub mod pod;
 mod pressure;
 mod probes;
 pub mod probing;
+mod pulls;
 mod report;
 mod reserve;
 mod rotate;
@@ -156,7 +158,10 @@ fn only_callers(request: Request<()>) -> Result<Request<()>, Status> {
 #[must_use]
 pub fn private_containerd(config: &Config) -> Containerd {
     let dir = config.data_dir.join("containerd");
-    Containerd::new(&dir, &config.containerd_program, &config.cni_bin_dir)
+    let mut own = Containerd::new(&dir, &config.containerd_program, &config.cni_bin_dir);
+    own.handlers.extend(config.runtime_handlers.clone());
+    own.registries_dir = Some(config.registries_dir.clone()).filter(|dir| dir.is_dir());
+    own
 }
 
 /// The images of an agent's runtime, for who is on its machine.
@@ -277,6 +282,12 @@ async fn join(config: &Config, channel: Channel, ctx: &Context) -> anyhow::Resul
     }
     let facts = node::facts(&settings, &machine);
     let pods = config.data_dir.join("pods");
+    // Secrets below it are open to whoever a container runs as. They are not for users of the machine.
+    std::fs::create_dir_all(&pods)
+        .and_then(|()| {
+            std::fs::set_permissions(&pods, std::os::unix::fs::PermissionsExt::from_mode(0o750))
+        })
+        .with_context(|| format!("create {}", pods.display()))?;
     let drivers = Arc::new(drivers::Drivers::new(&config.data_dir));
     let events = Recorder::start(client.clone(), "kubelet", &name, ctx);
     let mut volumes = volumes::Volumes::new(
@@ -308,6 +319,7 @@ async fn join(config: &Config, channel: Channel, ctx: &Context) -> anyhow::Resul
         admitted: Mutex::default(),
         statics: statics::Statics::new(&config.static_pods_dir, &name),
         images: image_gc::Images::new(config.image_limits()),
+        pulls: pulls::Pulls::new(&config.data_dir, config.max_parallel_image_pulls),
         probed: Arc::default(),
         leaving: tokio::sync::watch::Sender::new(false),
         short: tokio::sync::watch::Sender::new(Vec::new()),
@@ -358,10 +370,13 @@ fn keep(
     ctx.tasks.part("node", keeper);
     ctx.tasks.part("volumes", volumes::reclaim::run(client.clone(), node, ctx.clone()));
     let logs = PathBuf::from(config.logs());
-    ctx.tasks.part("log rotation", rotate::run(logs, runtime.clone(), ctx.clone()));
+    let most = (u64::from(config.container_log_max_size_mib) << 20, config.container_log_max_files);
+    ctx.tasks.part("log rotation", rotate::run(logs, most, runtime.clone(), ctx.clone()));
     let facts = shared.node.clone();
     let mut service =
         NodeService::new(runtime, client, cache, ctx.clone(), dir.join("exec"), facts);
+    service.idle_max =
+        std::time::Duration::from_secs(config.streaming_connection_idle_timeout_s.into());
     service.probed = shared.probed.clone();
     service
 }

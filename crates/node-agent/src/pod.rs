@@ -15,6 +15,7 @@ pub mod login;
 pub mod preempt;
 pub mod probe;
 pub mod resources;
+pub mod restart;
 pub mod spec;
 pub mod status;
 pub mod sync;
@@ -123,6 +124,23 @@ pub struct Container {
     pub termination_file: String,
     /// `File` or `FallbackToLogsOnError`.
     pub termination_policy: String,
+}
+
+/// How the process of a container has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct End {
+    /// Its exit code.
+    pub exit_code: i32,
+    /// When.
+    pub at: Option<Timestamp>,
+}
+
+impl Container {
+    /// Becomes what the runtime will say of it once that has cleaned up after it.
+    pub fn end(&mut self, end: End) {
+        (self.state, self.exit_code, self.finished_at) = (State::Exited, end.exit_code, end.at);
+        self.reason = if end.exit_code == 0 { "Completed" } else { "Error" }.to_owned();
+    }
 }
 
 /// Something that keeps a container from running, as its status says it.

@@ -12,20 +12,21 @@ use crate::pod::State;
 use crate::runtime::Runtime;
 
 const PERIOD: Duration = Duration::from_secs(10);
-/// A log larger than this is moved aside.
-const LOG_BYTES_MAX: u64 = 10 << 20;
-/// Files kept of one log, the present one included.
-const FILES_MAX: usize = 5;
 
-/// Looks after the logs below `root` until shutdown.
-pub(crate) async fn run(root: PathBuf, runtime: Runtime, ctx: Context) -> anyhow::Result<()> {
+/// Looks after the logs below `root` until shutdown: each has at most so many files of about so many bytes.
+pub(crate) async fn run(
+    root: PathBuf,
+    (bytes_max, files_max): (u64, usize),
+    runtime: Runtime,
+    ctx: Context,
+) -> anyhow::Result<()> {
     loop {
         tokio::select! {
             () = ctx.shutdown.cancelled() => return Ok(()),
             () = tokio::time::sleep(PERIOD) => {}
         }
         let (dir, looking) = (root.clone(), ctx.tasks.clone());
-        let large = looking.blocking(move || large(&dir)).await.unwrap_or_default();
+        let large = looking.blocking(move || large(&dir, bytes_max)).await.unwrap_or_default();
         if large.is_empty() {
             continue;
         }
@@ -41,7 +42,7 @@ pub(crate) async fn run(root: PathBuf, runtime: Runtime, ctx: Context) -> anyhow
             if run.state != State::Running || !large.iter().any(|log| log == path) {
                 continue;
             }
-            if let Err(error) = rotate(path, ctx.clock.now()) {
+            if let Err(error) = rotate(path, files_max, ctx.clock.now()) {
                 tracing::warn!(%error, log = run.log_path, "log not moved aside");
             } else if let Err(error) = runtime.reopen_log(&run.id).await {
                 tracing::warn!(%error, log = run.log_path, "log not begun anew");
@@ -51,14 +52,14 @@ pub(crate) async fn run(root: PathBuf, runtime: Runtime, ctx: Context) -> anyhow
 }
 
 /// The logs that have grown too large: `<pod>/<container>/<run>.log`.
-fn large(root: &Path) -> Vec<PathBuf> {
+fn large(root: &Path, bytes_max: u64) -> Vec<PathBuf> {
     let entries = |dir: &Path| std::fs::read_dir(dir).into_iter().flatten().flatten();
     let mut found = Vec::new();
     for container in entries(root).flat_map(|pod| entries(&pod.path())) {
         for log in entries(&container.path()) {
             let path = log.path();
             let size = log.metadata().map_or(0, |metadata| metadata.len());
-            if path.extension().is_some_and(|e| e == "log") && size > LOG_BYTES_MAX {
+            if path.extension().is_some_and(|e| e == "log") && size > bytes_max {
                 found.push(path);
             }
         }
@@ -67,7 +68,7 @@ fn large(root: &Path) -> Vec<PathBuf> {
 }
 
 /// Moves a log aside under the time's name, and removes the oldest of its kind.
-fn rotate(log: &Path, now: Timestamp) -> io::Result<()> {
+fn rotate(log: &Path, files_max: usize, now: Timestamp) -> io::Result<()> {
     let stamp = now.strftime("%Y%m%d-%H%M%S");
     let name = log.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
     let Some(dir) = log.parent() else { return Ok(()) };
@@ -79,7 +80,7 @@ fn rotate(log: &Path, now: Timestamp) -> io::Result<()> {
         .collect();
     old.sort();
     // Room for the present log and the one moved aside now.
-    let kept = FILES_MAX - 2;
+    let kept = files_max.saturating_sub(2);
     for path in &old[..old.len().saturating_sub(kept)] {
         std::fs::remove_file(path)?;
     }
@@ -96,7 +97,7 @@ mod tests {
         for i in 0..6 {
             let log = dir.path().join("0.log");
             std::fs::write(&log, format!("{i}")).unwrap();
-            rotate(&log, Timestamp::from_second(1_000_000 + i).unwrap()).unwrap();
+            rotate(&log, 5, Timestamp::from_second(1_000_000 + i).unwrap()).unwrap();
         }
         std::fs::write(dir.path().join("0.log"), "now").unwrap();
         let mut names: Vec<String> = std::fs::read_dir(dir.path())
@@ -104,7 +105,7 @@ mod tests {
             .map(|entry| entry.unwrap().file_name().to_string_lossy().into_owned())
             .collect();
         names.sort();
-        assert_eq!(names.len(), FILES_MAX, "{names:?}");
+        assert_eq!(names.len(), 5, "{names:?}");
         assert!(names.contains(&"0.log.19700112-134645".to_owned()), "{names:?}");
     }
 }

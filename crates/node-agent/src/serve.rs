@@ -5,7 +5,6 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -13,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use client::{Cache, Client};
 use daemon::Context;
-use futures::{Stream, StreamExt};
+use futures::{StreamExt, TryStreamExt as _};
 use jiff::{SignedDuration, Timestamp};
 use nix::sched::{CloneFlags, setns};
 use parking_lot::Mutex;
@@ -26,6 +25,7 @@ use wire::apiserver as pb;
 use wire::apiserver::node_server::{Node, NodeServer};
 
 use crate::attach::{self, Attached};
+use crate::idle::{Idle, Messages};
 use crate::images::ImageService;
 use crate::logs::{Ask, Reader};
 use crate::pod::spec::NodeFacts;
@@ -45,7 +45,6 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 const STREAM_MESSAGES_MAX: usize = 16;
 const CHUNK_BYTES: usize = 32 << 10;
 
-type Out<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 type Sender<T> = mpsc::Sender<Result<T, Status>>;
 
 /// The node service of one agent. Clones share it.
@@ -62,6 +61,8 @@ pub struct NodeService {
     commands: Arc<AtomicU64>,
     pub(crate) last: Arc<Mutex<Option<Sample>>>,
     pub(crate) probed: Arc<Probed>,
+    /// How long a session may be quiet; zero for ever.
+    pub(crate) idle_max: Duration,
 }
 
 impl NodeService {
@@ -78,7 +79,18 @@ impl NodeService {
     ) -> Self {
         let (commands, last, node) = (Arc::default(), Arc::default(), Arc::new(node));
         let probed = Arc::default();
-        Self { runtime, client, cache, ctx, scratch, node, commands, last, probed }
+        Self {
+            runtime,
+            client,
+            cache,
+            ctx,
+            scratch,
+            node,
+            commands,
+            last,
+            probed,
+            idle_max: Duration::ZERO,
+        }
     }
 
     /// As a gRPC service.
@@ -107,6 +119,15 @@ impl NodeService {
         newest.ok_or_else(missing)
     }
 
+    /// Whether a run is shown as the one before, as the latest is while the next has to wait.
+    fn is_last_state(&self, pod: &RuntimePod, run: &Container) -> bool {
+        let pod = self.cache.get::<k8s_openapi::api::core::v1::Pod>(&pod.namespace, &pod.name);
+        let Some(status) = pod.as_ref().and_then(|pod| pod.status.as_ref()) else { return false };
+        let all = status.container_statuses.iter().chain(&status.init_container_statuses).flatten();
+        all.filter_map(|s| s.last_state.as_ref()?.terminated.as_ref()?.container_id.as_ref())
+            .any(|id| id.ends_with(&run.id))
+    }
+
     async fn running(&self, start: &pb::exec_input::Start) -> Result<Container, Status> {
         let pod = self.pod(&start.namespace, &start.pod, &start.uid).await?;
         let container = chosen(&pod, &start.pod, &start.container, false)?;
@@ -123,7 +144,7 @@ impl NodeService {
         &self,
         container: &Container,
         uid: &str,
-    ) -> Result<Response<Out<pb::ExecOutput>>, Status> {
+    ) -> Result<Response<Messages<pb::ExecOutput>>, Status> {
         let ask = Ask { tail_lines: Some(0), ..Ask::default() };
         let reader = Reader::open(&PathBuf::from(&container.log_path), ask)
             .map_err(|e| Status::not_found(format!("failed to open the log: {e}")))?;
@@ -276,13 +297,10 @@ async fn copy_out(
 }
 
 /// Hands input to a command until the caller ends it; then stays until cancelled.
-async fn copy_in(
-    process: &mut Process,
-    input: &mut Streaming<pb::ExecInput>,
-) -> Result<(), Status> {
+async fn copy_in(process: &mut Process, input: &mut Messages<pb::ExecInput>) -> Result<(), Status> {
     use pb::exec_input::Input;
     let broken = |error: anyhow::Error| Status::internal(format!("{error:#}"));
-    while let Some(message) = input.message().await? {
+    while let Some(message) = input.try_next().await? {
         match message.input {
             Some(Input::Stdin(data)) => {
                 let Some(stdin) = &mut process.stdin else { continue };
@@ -312,7 +330,7 @@ async fn run_command(
     service: NodeService,
     mut process: Process,
     start: pb::exec_input::Start,
-    mut input: Streaming<pb::ExecInput>,
+    mut input: Messages<pb::ExecInput>,
     send: Sender<pb::ExecOutput>,
 ) {
     let out = start.stdout.then(|| process.stdout.take()).flatten();
@@ -340,9 +358,13 @@ async fn run_command(
         }
     };
     if code.is_ok() {
-        let drained = futures::future::join_all(&mut copies);
-        if tokio::time::timeout(DRAIN_TIMEOUT, drained).await.is_err() {
-            tracing::debug!("output goes on after its command");
+        // A child that lives on may keep the pipes open. Time that a slow reader takes does not count.
+        let mut drained = futures::future::join_all(&mut copies);
+        let mut left = DRAIN_TIMEOUT;
+        while !left.is_zero() && tokio::time::timeout(FOLLOW_PERIOD, &mut drained).await.is_err() {
+            if send.capacity() > 0 || service.ctx.shutdown.is_cancelled() {
+                left = left.saturating_sub(FOLLOW_PERIOD);
+            }
         }
     }
     process.finish().await;
@@ -384,13 +406,13 @@ async fn dial(pid: u32, port: u16) -> Result<tokio::net::TcpStream, Status> {
 
 async fn forward(
     stream: tokio::net::TcpStream,
-    mut input: Streaming<pb::PortForwardInput>,
+    mut input: Messages<pb::PortForwardInput>,
     send: Sender<pb::PortForwardOutput>,
 ) {
     use pb::port_forward_input::Input;
     let (mut read, mut write) = stream.into_split();
     let inward = async {
-        while let Ok(Some(message)) = input.message().await {
+        while let Ok(Some(message)) = input.try_next().await {
             match message.input {
                 Some(Input::Data(data)) if write.write_all(&data).await.is_err() => return,
                 Some(Input::Closed(_)) => break,
@@ -428,8 +450,8 @@ async fn forward(
     }
 }
 
-async fn first<T>(input: &mut Streaming<T>) -> Result<T, Status> {
-    input.message().await?.ok_or_else(|| Status::invalid_argument("a start message comes first"))
+async fn first<T>(input: &mut Messages<T>) -> Result<T, Status> {
+    input.try_next().await?.ok_or_else(|| Status::invalid_argument("a start message comes first"))
 }
 
 fn exec_start(message: pb::ExecInput) -> Result<pb::exec_input::Start, Status> {
@@ -441,10 +463,10 @@ fn exec_start(message: pb::ExecInput) -> Result<pb::exec_input::Start, Status> {
 
 #[tonic::async_trait]
 impl Node for NodeService {
-    type LogsStream = Out<pb::LogChunk>;
-    type ExecStream = Out<pb::ExecOutput>;
-    type AttachStream = Out<pb::ExecOutput>;
-    type PortForwardStream = Out<pb::PortForwardOutput>;
+    type LogsStream = Messages<pb::LogChunk>;
+    type ExecStream = Messages<pb::ExecOutput>;
+    type AttachStream = Messages<pb::ExecOutput>;
+    type PortForwardStream = Messages<pb::PortForwardOutput>;
 
     async fn logs(
         &self,
@@ -452,7 +474,10 @@ impl Node for NodeService {
     ) -> Result<Response<Self::LogsStream>, Status> {
         let request = request.into_inner();
         let pod = self.pod(&request.namespace, &request.pod, &request.uid).await?;
-        let container = chosen(&pod, &request.pod, &request.container, request.previous)?;
+        let container = match chosen(&pod, &request.pod, &request.container, false) {
+            Ok(latest) if self.is_last_state(&pod, latest) => latest,
+            _ => chosen(&pod, &request.pod, &request.container, request.previous)?,
+        };
         let follow =
             (request.follow && !request.previous).then(|| (pod.uid.clone(), container.id.clone()));
         let ask = ask(&request, self.ctx.clock.now())?;
@@ -475,7 +500,7 @@ impl Node for NodeService {
         &self,
         request: Request<Streaming<pb::ExecInput>>,
     ) -> Result<Response<Self::ExecStream>, Status> {
-        let mut input = request.into_inner();
+        let (idle, mut input) = Idle::new(self.idle_max, request.into_inner());
         let start = exec_start(first(&mut input).await?)?;
         let container = self.running(&start).await?;
         let command = Command {
@@ -491,14 +516,14 @@ impl Node for NodeService {
             .map_err(|e| Status::internal(format!("{e:#}")))?;
         let (send, receive) = mpsc::channel(STREAM_MESSAGES_MAX);
         self.ctx.tasks.job(run_command(self.clone(), process, start, input, send));
-        Ok(Response::new(Box::pin(ReceiverStream::new(receive))))
+        Ok(Response::new(idle.limit(ReceiverStream::new(receive))))
     }
 
     async fn attach(
         &self,
         request: Request<Streaming<pb::ExecInput>>,
     ) -> Result<Response<Self::AttachStream>, Status> {
-        let mut input = request.into_inner();
+        let (idle, mut input) = Idle::new(self.idle_max, request.into_inner());
         let start = exec_start(first(&mut input).await?)?;
         let container = self.running(&start).await?;
         let terminal = self.runtime.terminal(&container.id).await.map_err(failed)?;
@@ -517,14 +542,14 @@ impl Node for NodeService {
                 () = shutdown.cancelled() => {}
             }
         });
-        Ok(Response::new(Box::pin(ReceiverStream::new(receive))))
+        Ok(Response::new(idle.limit(ReceiverStream::new(receive))))
     }
 
     async fn port_forward(
         &self,
         request: Request<Streaming<pb::PortForwardInput>>,
     ) -> Result<Response<Self::PortForwardStream>, Status> {
-        let mut input = request.into_inner();
+        let (idle, mut input) = Idle::new(self.idle_max, request.into_inner());
         let Some(pb::port_forward_input::Input::Start(start)) = first(&mut input).await?.input
         else {
             return Err(Status::invalid_argument("a start message comes first"));
@@ -538,7 +563,7 @@ impl Node for NodeService {
         let stream = dial(pid, port).await?;
         let (send, receive) = mpsc::channel(STREAM_MESSAGES_MAX);
         self.ctx.tasks.job(forward(stream, input, send));
-        Ok(Response::new(Box::pin(ReceiverStream::new(receive))))
+        Ok(Response::new(idle.limit(ReceiverStream::new(receive))))
     }
 
     async fn stats(

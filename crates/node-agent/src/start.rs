@@ -1,6 +1,6 @@
 //! Starts sandboxes and containers: images, volumes, environment, then the runtime, then hooks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use crate::cdi;
 use crate::pod::env::{Sources, environment, expand};
-use crate::pod::login::login;
+use crate::pod::login::logins;
 use crate::pod::spec::{self, Mount, SandboxWish};
 use crate::pod::{Role, Waiting, host_network, namespace, uid};
 use crate::runtime::Image;
@@ -68,6 +68,8 @@ pub(crate) struct Place<'a> {
 
 /// Starts what belongs to one pod.
 pub(crate) struct Starter {
+    /// Ids of the images that the pod was given.
+    had: BTreeSet<String>,
     shared: Arc<Shared>,
     /// Failed pulls in a row, by image.
     pulls: BTreeMap<String, u32>,
@@ -103,7 +105,7 @@ type Known<T> = Mutex<BTreeMap<String, T>>;
 impl Starter {
     pub(crate) fn new(shared: Arc<Shared>) -> Self {
         let (config_maps, secrets) = (Known::default(), Known::default());
-        Self { shared, pulls: BTreeMap::new(), config_maps, secrets }
+        Self { shared, pulls: BTreeMap::new(), had: BTreeSet::new(), config_maps, secrets }
     }
 
     /// Makes a pod's sandbox; reason and text of an event where that fails.
@@ -380,6 +382,7 @@ impl Starter {
         let open = std::os::unix::fs::PermissionsExt::from_mode(0o666);
         std::fs::set_permissions(&message, open)?;
         wish.mounts.push(Mount {
+            relabel: true,
             host_path: message.display().to_string(),
             container_path: wish.message_path.clone(),
             ..Mount::default()
@@ -388,6 +391,7 @@ impl Starter {
             let hosts = dir.join("etc-hosts");
             std::fs::write(&hosts, self.hosts(pod, of, ips))?;
             wish.mounts.push(Mount {
+                relabel: true,
                 host_path: hosts.display().to_string(),
                 container_path: "/etc/hosts".to_owned(),
                 ..Mount::default()
@@ -477,10 +481,20 @@ impl Starter {
             return Err(Failure::new("InvalidImageName", text));
         }
         let present = runtime.image(name).await.map_err(inspect)?;
-        match (present, policy) {
+        let pulls = &self.shared.pulls;
+        let is_open = present.as_ref().is_some_and(|image| pulls.allows(image, &[]));
+        let logins = match is_open && policy != "Always" {
+            true => Vec::new(),
+            false => logins(name, &self.pull_secrets(pod).await),
+        };
+        // A pod that has had it keeps it, whatever becomes of its secrets.
+        let allowed =
+            |image: &Image| is_open || self.had.contains(&image.id) || pulls.allows(image, &logins);
+        match (present.filter(allowed), policy) {
             (Some(image), "IfNotPresent" | "Never") => {
                 let text = format!("Container image {name:?} already present on machine");
                 events.record(place, "Normal", "Pulled", text);
+                self.had.insert(image.id.clone());
                 return Ok(image);
             }
             (None, "Never") => {
@@ -493,9 +507,8 @@ impl Starter {
         }
         events.record(place.clone(), "Normal", "Pulling", format!("Pulling image {name:?}"));
         let begun = self.shared.ctx.clock.monotonic();
-        let login = login(name, &self.pull_secrets(pod).await);
-        if let Err(error) = runtime.pull(name, login).await {
-            let error = error.plain();
+        if let Err(error) = pulls.pull(runtime, name, &logins).await {
+            let error = error.to_string();
             let text = format!("Failed to pull image {name:?}: {error}");
             events.record(place, "Warning", "Failed", text);
             let failures = self.pulls.entry(name.to_owned()).or_default();
@@ -510,6 +523,7 @@ impl Starter {
         let image = runtime.image(name).await.map_err(inspect)?;
         let missing = || Failure::new("ErrImagePull", format!("image {name:?} is gone again"));
         let image = image.ok_or_else(missing)?;
+        self.had.insert(image.id.clone());
         let took = format!("{:.3}s", took.as_secs_f64());
         let text = format!(
             "Successfully pulled image {name:?} in {took} ({took} including waiting). \

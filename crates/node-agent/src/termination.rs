@@ -22,6 +22,9 @@ pub(crate) fn message(run: &Container) -> String {
 /// The end of a file; empty where it cannot be read.
 fn tail(path: &Path, bytes_max: u64) -> String {
     let read = || -> std::io::Result<Vec<u8>> {
+        if !std::fs::symlink_metadata(path)?.is_file() {
+            return Ok(Vec::new());
+        }
         let mut file = std::fs::File::open(path)?;
         let length = file.metadata()?.len();
         file.seek(SeekFrom::Start(length.saturating_sub(bytes_max)))?;

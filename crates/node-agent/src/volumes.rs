@@ -45,6 +45,7 @@ pub use open::env_files;
 const IMAGES: &str = "volumes/kubernetes.io~image";
 /// Notes which volumes were given to a pod's group, below its directory.
 const GIVEN: &str = "given";
+const SUB_PATHS: &str = "volume-subpaths";
 const TOKEN_SECONDS: i64 = 3600;
 /// A token is replaced once it is this old, however long it lives.
 const TOKEN_AGE_MOST: SignedDuration = SignedDuration::from_hours(24);
@@ -189,12 +190,25 @@ impl Volumes {
                 made.insert(volume.name.clone(), path);
                 continue;
             }
-            let tokens = self.tokens(pod, volume).await.map_err(failed)?;
-            let kind = fill::kind(pod, volume, node, sources, &tokens).map_err(failed)?;
-            let path = self.make(pod, volume, kind).map_err(|e| failed(e.to_string()))?;
+            let tokens = self.tokens(pod, volume).await;
+            let path =
+                match tokens.and_then(|tokens| fill::kind(pod, volume, node, sources, &tokens)) {
+                    Ok(kind) => self.make(pod, volume, kind).map_err(|e| failed(e.to_string()))?,
+                    // It keeps what it has, and the volumes after it, a token's among them, are still looked after.
+                    Err(error) => {
+                        tracing::debug!(pod = uid(pod), volume = volume.name, error, "not filled");
+                        self.filled(pod, volume).ok_or_else(|| failed(error))?
+                    }
+                };
             made.insert(volume.name.clone(), path);
         }
         Ok(made)
+    }
+
+    /// Where a volume is that has got its files before.
+    fn filled(&self, pod: &Pod, volume: &Volume) -> Option<PathBuf> {
+        let kinds = fs::read_dir(self.dir(uid(pod)).join("volumes")).ok()?.flatten();
+        kinds.map(|kind| kind.path().join(&volume.name)).find(|dir| atomic::is_filled(dir))
     }
 
     /// Mounts an image that the node has as a volume; returns where.
@@ -338,7 +352,7 @@ impl Volumes {
         let failed =
             |message: String| Waiting { reason: "CreateContainerConfigError".to_owned(), message };
         let mut mounts = Vec::new();
-        let subs = self.dir(uid(pod)).join("volume-subpaths").join(&container.name);
+        let subs = self.dir(uid(pod)).join(SUB_PATHS).join(&container.name);
         for (at, wanted) in container.volume_mounts.iter().flatten().enumerate() {
             let missing = || failed(format!("volume {:?} not found in the pod", wanted.name));
             let base = made.get(&wanted.name).ok_or_else(missing)?;
@@ -357,6 +371,7 @@ impl Volumes {
                 host_path: path.to_string_lossy().into_owned(),
                 container_path: wanted.mount_path.clone(),
                 read_only: only_read || wanted.read_only == Some(true),
+                relabel: !image && volume.is_some_and(|v| v.host_path.is_none() && v.nfs.is_none()),
                 recursive: recursive(wanted, node).map_err(failed)?,
                 propagation: match wanted.mount_propagation.as_deref() {
                     Some("HostToContainer") => Propagation::FromHost,
@@ -399,6 +414,19 @@ impl Volumes {
     /// # Errors
     /// When something is still in use.
     pub async fn remove(&self, uid: &str) -> io::Result<()> {
+        self.release(uid).await?;
+        for entry in fs::read_dir(self.dir(uid)).into_iter().flatten() {
+            let path = entry?.path();
+            if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }?;
+        }
+        Ok(())
+    }
+
+    /// Takes its volumes from a pod that has ended; what its containers said at their end stays.
+    ///
+    /// # Errors
+    /// When something is still in use.
+    pub async fn release(&self, uid: &str) -> io::Result<()> {
         self.tokens.lock().remove(uid);
         self.claimed.lock().remove(uid);
         // A strange uid must never name the root, nor leave it.
@@ -406,8 +434,10 @@ impl Volumes {
         if !matches!((parts.next(), parts.next()), (Some(Component::Normal(_)), None)) {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, format!("uid {uid:?}")));
         }
-        self.unpublish(uid).await.map_err(io::Error::other)?;
         let dir = self.dir(uid);
+        // These would keep a driver's file system busy.
+        unmount_below(&dir.join(SUB_PATHS)).map_err(io::Error::other)?;
+        self.unpublish(uid).await.map_err(io::Error::other)?;
         unmount_below(&dir).map_err(io::Error::other)?;
         // The directory names the views that are to go: it is removed after them.
         for volume in fs::read_dir(dir.join(IMAGES)).into_iter().flatten().flatten() {
@@ -415,15 +445,10 @@ impl Volumes {
             let forgotten = image::forget(&self.channel, &key).await;
             forgotten.map_err(|error| io::Error::other(format!("{error:#}")))?;
         }
-        for entry in fs::read_dir(&dir).into_iter().flatten() {
-            let path = entry?.path();
-            if path.is_dir() {
-                fs::remove_dir_all(path)?;
-            } else {
-                fs::remove_file(path)?;
-            }
+        match fs::remove_dir_all(dir.join("volumes")) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => Ok(()),
         }
-        Ok(())
     }
 
     async fn tokens(&self, pod: &Pod, volume: &Volume) -> Result<Tokens, String> {
@@ -494,7 +519,9 @@ fn view(uid: &str, volume: &str) -> String {
 
 fn is_mounted(dir: &Path) -> io::Result<bool> {
     let mounts = fs::read_to_string("/proc/self/mounts")?;
-    let dir = dir.to_string_lossy();
+    // As the kernel writes it.
+    let dir = dir.canonicalize().unwrap_or_else(|_| dir.to_owned());
+    let dir = dir.to_string_lossy().replace(' ', "\\040");
     Ok(mounts.lines().any(|line| line.split(' ').nth(1) == Some(&dir)))
 }
 

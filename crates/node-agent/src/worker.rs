@@ -5,6 +5,7 @@
 //! the node.
 
 mod grant;
+mod observe;
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -30,7 +31,9 @@ use crate::pod::probe::Verdicts;
 use crate::pod::spec::{NodeFacts, signal};
 use crate::pod::status::{change, resized, status};
 use crate::pod::sync::{Outcome, Step, Why, sync, sync_orphan, time_left};
-use crate::pod::{Container, Local, Role, RuntimePod, State, containers, ephemeral_containers};
+use crate::pod::{
+    Container, End, Local, Role, RuntimePod, State, containers, ephemeral_containers,
+};
 use crate::pressure::Eviction;
 use crate::probes::{Probed, Probes};
 use crate::report::Reporter;
@@ -42,8 +45,6 @@ use crate::volumes::Volumes;
 
 const RETRY_FIRST: Duration = Duration::from_millis(500);
 const RETRY_MOST: Duration = Duration::from_secs(20);
-const EXIT_POLL: Duration = Duration::from_millis(4);
-const EXIT_WAIT: Duration = Duration::from_secs(2);
 /// How often a pod is looked at though nothing has happened.
 const RESYNC: Duration = Duration::from_secs(60);
 /// How often volumes of a running pod take over changes.
@@ -71,6 +72,7 @@ pub(crate) struct Shared {
     pub(crate) claims: Arc<Claims>,
     pub(crate) pins: Arc<Pins>,
     pub(crate) images: Images,
+    pub(crate) pulls: crate::pulls::Pulls,
     pub(crate) probed: Arc<Probed>,
     /// Whether the machine shuts down.
     pub(crate) leaving: watch::Sender<bool>,
@@ -96,7 +98,7 @@ pub(crate) struct Inbox {
     /// What shows the pod at the API server, where the node runs it by itself.
     pub(crate) mirror: Mutex<Option<Arc<Pod>>>,
     /// Containers that have ended.
-    pub(crate) exits: Mutex<HashSet<String>>,
+    pub(crate) exits: Mutex<HashMap<String, End>>,
     /// Containers that were killed for want of memory.
     pub(crate) oom: Mutex<HashSet<String>>,
     /// What probes have found, by container id.
@@ -125,12 +127,16 @@ pub(crate) struct Worker {
     inbox: Arc<Inbox>,
     local: Local,
     said: Option<PodStatus>,
+    /// The pod, and what the runtime had of it, when there was last nothing to do.
+    at_rest: Option<(Arc<Pod>, RuntimePod)>,
     probes: Probes,
     messages: HashMap<String, String>,
     /// The last crash of each container that was told of, by name.
     crashes: HashMap<String, String>,
     starter: Starter,
     finished: bool,
+    /// It has no volumes any more.
+    freed: bool,
     /// Uids of the pods that are to make room for this one.
     in_the_way: HashSet<String>,
     /// When what it refers to was read last by us; an agent that adopts a pod has yet to.
@@ -149,11 +155,13 @@ impl Worker {
             inbox,
             local,
             said,
+            at_rest: None,
             probes,
             messages,
             crashes: HashMap::new(),
             starter,
             finished: false,
+            freed: false,
             in_the_way: HashSet::new(),
             refreshed,
         }
@@ -193,6 +201,7 @@ impl Worker {
     }
 
     async fn round(&mut self) -> Result<Next, Error> {
+        self.foretell();
         let seen = self.observe().await?;
         let now = self.shared.ctx.clock.now();
         let pod = self.inbox.pod.lock().clone();
@@ -222,7 +231,12 @@ impl Worker {
             if running && seen.running() {
                 self.refresh(&pod, &seen).await;
             }
-            return Ok(Next::Wait(self.wait(&outcome, &pod, now)));
+            if outcome.is_over {
+                self.free(&pod).await?;
+            }
+            let wait = self.wait(&outcome, &pod, now);
+            self.at_rest = Some((pod, seen));
+            return Ok(Next::Wait(wait));
         }
         if outcome.steps.iter().any(|step| matches!(step, Step::CreateSandbox { .. })) {
             // Its volumes are made from what is read then.
@@ -230,6 +244,18 @@ impl Worker {
         }
         self.take(&pod, &seen, outcome, now).await?;
         Ok(Next::Again)
+    }
+
+    /// Takes its volumes from a pod that has ended: others may wait for them.
+    async fn free(&mut self, pod: &Pod) -> Result<(), Error> {
+        // An end that only we know of is undone by our restart. But an eviction is for the disk, which the store may lack too.
+        let sure = self.local.evicted.as_ref().is_none_or(|(reason, _)| reason == "Evicted");
+        if !self.freed && (sure || crate::pod::sync::ended(pod)) {
+            let released = self.shared.volumes.release(&self.uid).await;
+            released.map_err(|error| Error { not_found: false, message: error.to_string() })?;
+            self.freed = true;
+        }
+        Ok(())
     }
 
     async fn release(&self, pod: &Pod) -> Result<(), Error> {
@@ -252,56 +278,8 @@ impl Worker {
         let deadline = time_left(pod, &self.local, now).filter(|left| left.is_positive());
         let waits = [outcome.look_again, deadline];
         let soonest = waits.into_iter().flatten().min().and_then(|w| Duration::try_from(w).ok());
-        let refresh = crate::volumes::changes(pod).then_some(REFRESH);
+        let refresh = (!self.freed && crate::volumes::changes(pod)).then_some(REFRESH);
         [soonest, refresh].into_iter().flatten().min()
-    }
-
-    /// What the runtime has, once it knows of the ends that events told of.
-    async fn observe(&mut self) -> Result<RuntimePod, Error> {
-        for id in self.inbox.stopped.lock().drain(..) {
-            self.local.stopping.remove(&id);
-        }
-        let mut waited = Duration::ZERO;
-        let mut seen = loop {
-            let seen = self.shared.runtime.pod(&self.uid).await?;
-            let mut exits = self.inbox.exits.lock().clone();
-            exits.retain(|id| {
-                seen.containers.iter().any(|c| c.id == *id && c.state == State::Running)
-            });
-            if exits.is_empty() || waited >= EXIT_WAIT {
-                self.inbox.exits.lock().clear();
-                break seen.order_ips(&self.shared.node.ips);
-            }
-            tokio::time::sleep(EXIT_POLL).await;
-            waited += EXIT_POLL;
-        };
-        let ids = seen.containers.iter().map(|c| &c.id).chain(seen.sandboxes.iter().map(|s| &s.id));
-        let mut owners = self.shared.owners.lock();
-        for id in ids {
-            if !owners.contains_key(id) {
-                owners.insert(id.clone(), self.uid.clone());
-            }
-        }
-        drop(owners);
-        let oom = self.inbox.oom.lock().clone();
-        self.local.resized.retain(|id, _| seen.containers.iter().any(|run| run.id == *id));
-        for run in &mut seen.containers {
-            if let Some(limits) = self.local.resized.get(&run.id) {
-                run.limits.clone_from(limits);
-            }
-        }
-        for run in seen.containers.iter_mut().filter(|run| run.state == State::Exited) {
-            if oom.contains(&run.id) && run.exit_code == 137 {
-                run.reason = "OOMKilled".to_owned();
-            }
-            let message = self.messages.entry(run.id.clone());
-            let message = message.or_insert_with(|| crate::termination::message(run));
-            if !message.is_empty() {
-                run.message.clone_from(message);
-            }
-        }
-        self.messages.retain(|id, _| seen.containers.iter().any(|run| run.id == *id));
-        Ok(seen)
     }
 
     async fn orphan(&mut self, seen: &RuntimePod, now: Timestamp) -> Result<Next, Error> {
@@ -521,12 +499,11 @@ impl Worker {
         why: Why,
     ) {
         let text = match why {
-            Why::Ending => format!("Stopping container {name}"),
+            Why::Ending | Why::Sandbox | Why::Anew => format!("Stopping container {name}"),
             Why::Liveness => format!("Container {name} failed liveness probe, will be restarted"),
             Why::Startup => format!("Container {name} failed startup probe, will be restarted"),
             Why::Changed => format!("Container {name} definition changed, will be restarted"),
             Why::Resized => format!("Container {name} resize requires restart"),
-            Why::Sandbox => "Stopping container ".to_owned() + name,
         };
         let sooner = self.local.stopping.contains_key(&id);
         if !sooner {
@@ -535,7 +512,7 @@ impl Worker {
         let run: Option<Container> = seen.containers.iter().find(|c| c.id == id).cloned();
         let ip = seen.sandboxes.first().and_then(|s| s.ips.first().cloned());
         let hook = find(pod, name)
-            .filter(|_| !sooner)
+            .filter(|_| !sooner && why != Why::Anew)
             .filter(|(_, c)| c.lifecycle.as_ref().is_some_and(|l| l.pre_stop.is_some()))
             .zip(run)
             .map(|((_, container), run)| {

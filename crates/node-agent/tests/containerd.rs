@@ -158,7 +158,10 @@ async fn pod(containerd: &Containerd, scratch: &Path) -> anyhow::Result<()> {
         .context("no task")??
         .context("no exit event")?
         .context("events ended")??;
-    ensure!(event == Event::Exit { container: id.clone() }, "{event:?}");
+    ensure!(
+        matches!(&event, Event::Exit { container, end } if *container == id && end.at.is_some()),
+        "{event:?}"
+    );
     let ended = wait_for(async || {
         let pod = runtime.pod("0f7c").await?;
         Ok(pod.latest("demo").filter(|c| c.state == State::Exited).cloned())

@@ -100,7 +100,14 @@ async fn served(containerd: &Containerd, scratch: &Path, ctx: &Context) -> anyho
     let api =
         client::Client::new(daemon::channel::in_memory(tonic::service::Routes::default(), ()), "t");
     let dir = scratch.join("exec");
-    let service = NodeService::new(runtime.clone(), api, Cache::fixed(), ctx.clone(), dir, node);
+    let service = NodeService::new(
+        runtime.clone(),
+        api,
+        Cache::fixed().with::<k8s_openapi::api::core::v1::Pod>(client::Select::all(), Vec::new()),
+        ctx.clone(),
+        dir,
+        node,
+    );
     let routes = tonic::service::Routes::new(service.server());
     let client = NodeClient::new(daemon::channel::in_memory(routes, ()));
 

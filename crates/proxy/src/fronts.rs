@@ -6,9 +6,9 @@ use std::net::Ipv4Addr;
 
 use client::Key;
 
-use crate::model::{Address, Backend, Check, Front, Model};
+use crate::model::{Address, Backend, Check, Front, Masquerade, Model};
 
-/// What every Service asks for. Where two want the same front, the first by name has it.
+/// What every Service asks for. Where two want the same front, the one has it whose cluster IP it is, or the first by name.
 #[derive(Debug)]
 pub struct Fronts<A = Ipv4Addr> {
     claims: BTreeMap<Front<A>, BTreeMap<Key, Backend<A>>>,
@@ -27,7 +27,10 @@ impl<A> Default for Fronts<A> {
 
 impl<A: Address> Fronts<A> {
     fn has(&self, front: &Front<A>) -> Option<&Backend<A>> {
-        self.claims.get(front).and_then(|claims| claims.values().next())
+        let is_cluster_ip = |backend: &Backend<A>| {
+            backend.masquerade == Masquerade::Outsiders && !backend.insiders_only
+        };
+        self.claims.get(front)?.values().min_by_key(|backend| !is_cluster_ip(backend))
     }
 
     /// Replaces what these Services ask for. Returns the fronts that are different now, as they were and as they are.

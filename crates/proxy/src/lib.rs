@@ -59,7 +59,7 @@ const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers"
 const NODE: [&str; 3] = ["metadata.name", "metadata.labels", "status.addresses"];
 /// How often what has to wait is looked at.
 const PENDING: Duration = Duration::from_secs(5);
-/// Changes that come within this time are written together.
+/// Changes that come within this time after another are written together.
 const GATHER: Duration = Duration::from_millis(5);
 
 /// Runs the proxy over a socket to the API server.
@@ -118,7 +118,7 @@ async fn forward(config: &Config, channel: Channel, ctx: Context) -> anyhow::Res
         }
         announce(&cache, &config.node_name, &fronts, &balancers);
         announce(&cache, &config.node_name, &fronts_six, &balancers_six);
-        let mut wait = None;
+        let (mut wait, rested) = (None, tokio::time::sleep(GATHER));
         let changed = four.0 != four.1 || six.0 != six.1 || nodes != last_nodes;
         if !written || changed || force.pending() {
             let mut result = force.set(written.then_some(four), &fronts, &nodes).await;
@@ -144,7 +144,7 @@ async fn forward(config: &Config, channel: Channel, ctx: Context) -> anyhow::Res
             () = ctx.shutdown.cancelled() => {}
             () = tokio::time::sleep(wait.unwrap_or(Duration::MAX)) => {}
             // A closed channel means that the cache is gone, and we with it.
-            _ = changes.changed(), if written => tokio::time::sleep(GATHER).await,
+            _ = changes.changed(), if written => rested.await,
         }
     }
     Ok(())
@@ -153,8 +153,8 @@ async fn forward(config: &Config, channel: Channel, ctx: Context) -> anyhow::Res
 /// Follows what the node has to serve.
 fn follow(config: &Config, client: Client, ctx: &Context) -> Cache {
     let mut kinds = Cache::builder(client)
-        .kind::<Service>(Select::all())
-        .kind::<EndpointSlice>(Select::all().index(SERVICE_OF, service_of))
+        .kind::<Service>(Select::many().labels("!service.kubernetes.io/service-proxy-name"))
+        .kind::<EndpointSlice>(Select::many().index(SERVICE_OF, service_of))
         .kind::<Node>(Select::all().project(&NODE));
     if config.host_ports {
         let here = Select::all().fields(&format!("spec.nodeName={}", config.node_name));

@@ -120,7 +120,14 @@ impl Force {
                         "no packet rules: no host ports, and pods keep their addresses outside"
                     );
                 }
-                relay.set(fronts.all().only(false), nodes).await?;
+                let mut served = fronts.all().only(false);
+                for backend in
+                    served.fronts.values_mut().filter(|b| b.insiders_only && b.sources.is_empty())
+                {
+                    let nodes = nodes.iter().map(|base| Cidr { base: *base, prefix: 32 });
+                    backend.sources = nodes.chain([pods]).collect();
+                }
+                relay.set(served, nodes).await?;
             }
         }
         for pod in host_ports.fronts.values().flat_map(|backend| &backend.targets) {
@@ -183,7 +190,7 @@ fn rules<A: Family>(
     let rules = ruleset::ruleset(new, balance);
     match old {
         None => nft::rebuild(&rules, pods),
-        Some(old) => nft::apply(&ruleset::diff(&ruleset::ruleset(old, balance), &rules), pods),
+        Some(old) => nft::apply(&ruleset::diff(&ruleset::ruleset(old, balance), &rules)),
     }
 }
 

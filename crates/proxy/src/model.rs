@@ -110,13 +110,22 @@ pub struct Backend<A = Ipv4Addr> {
     pub sources: Vec<Cidr<A>>,
     /// Not a Service's but a pod's own port of its node, which packet rules lead to it in every mode.
     pub host_port: bool,
+    /// Only pods and the node itself are heard: `externalTrafficPolicy: Local` is not about them.
+    pub insiders_only: bool,
 }
 
 impl<A> Default for Backend<A> {
     fn default() -> Self {
         let (targets, sources) = (Vec::new(), Vec::new());
         let masquerade = Masquerade::Never;
-        Self { targets, affinity_s: None, masquerade, sources, host_port: false }
+        Self {
+            targets,
+            affinity_s: None,
+            masquerade,
+            sources,
+            host_port: false,
+            insiders_only: false,
+        }
     }
 }
 
@@ -334,16 +343,13 @@ impl<A: Address> Model<A> {
         model
     }
 
-    fn add(&mut self, service: &Service, slices: &[&EndpointSlice], place: Place<'_>) {
-        let Some(spec) = &service.spec else { return };
-        let cluster_ips = spec.cluster_ip.iter().chain(spec.cluster_ips.iter().flatten());
-        let cluster_ip = cluster_ips.into_iter().find_map(|ip| ip.parse::<A>().ok());
-        let Some(cluster_ip) = cluster_ip.filter(|_| spec.type_.as_deref() != Some("ExternalName"))
-        else {
-            return;
-        };
-        let inside = spec.internal_traffic_policy.as_deref() == Some("Local");
-        let local = spec.external_traffic_policy.as_deref() == Some("Local");
+    fn add_check(
+        &mut self,
+        service: &Service,
+        spec: &ServiceSpec,
+        slices: &[&EndpointSlice],
+        place: Place<'_>,
+    ) {
         if let Some(check) = spec.health_check_node_port.and_then(|port| u16::try_from(port).ok())
             && check > 0
         {
@@ -355,6 +361,19 @@ impl<A: Address> Model<A> {
             let pods: BTreeSet<&String> = here.flat_map(|e| e.addresses.first()).collect();
             self.checks.insert(check, Check { namespace, name, pods: pods.len() });
         }
+    }
+
+    fn add(&mut self, service: &Service, slices: &[&EndpointSlice], place: Place<'_>) {
+        let Some(spec) = &service.spec else { return };
+        let cluster_ips = spec.cluster_ip.iter().chain(spec.cluster_ips.iter().flatten());
+        let cluster_ip = cluster_ips.into_iter().find_map(|ip| ip.parse::<A>().ok());
+        let Some(cluster_ip) = cluster_ip.filter(|_| spec.type_.as_deref() != Some("ExternalName"))
+        else {
+            return;
+        };
+        let inside = spec.internal_traffic_policy.as_deref() == Some("Local");
+        let local = spec.external_traffic_policy.as_deref() == Some("Local");
+        self.add_check(service, spec, slices, place);
         let sticky = spec.session_affinity.as_deref() == Some("ClientIP");
         let affinity_s = sticky.then(|| affinity_timeout_s(spec));
         let status = service.status.as_ref().and_then(|s| s.load_balancer.as_ref());
@@ -377,24 +396,31 @@ impl<A: Address> Model<A> {
                 masquerade,
                 ..Backend::default()
             };
-            let from_outside = if local { Masquerade::Never } else { Masquerade::Always };
+            let outer =
+                || match backend(local, if local { Masquerade::Never } else { Masquerade::Always })
+                {
+                    here if local && here.targets.is_empty() => {
+                        Backend { insiders_only: true, ..backend(false, Masquerade::Outsiders) }
+                    }
+                    backend => backend,
+                };
             let front = Front::Address(cluster_ip, protocol, number);
             self.fronts.insert(front, backend(inside, Masquerade::Outsiders));
             for address in &external {
                 let front = Front::Address(*address, protocol, number);
-                self.fronts.insert(front, backend(local, from_outside));
+                self.fronts.insert(front, outer());
             }
             for address in &balancers {
                 let front = Front::Address(*address, protocol, number);
-                let backend = Backend { sources: sources.clone(), ..backend(local, from_outside) };
-                if ours && !backend.targets.is_empty() {
+                let backend = Backend { sources: sources.clone(), ..outer() };
+                if ours && !backend.insiders_only && !backend.targets.is_empty() {
                     self.balancers.insert(*address);
                 }
                 self.fronts.insert(front, backend);
             }
             let node_port = port.node_port.and_then(|p| u16::try_from(p).ok()).filter(|p| *p > 0);
             if let Some(number) = node_port {
-                self.fronts.insert(Front::NodePort(protocol, number), backend(local, from_outside));
+                self.fronts.insert(Front::NodePort(protocol, number), outer());
             }
         }
     }

@@ -76,6 +76,14 @@ pub(crate) fn attribute(mut rest: &[u8], wanted: u16) -> Option<(&[u8], &[u8])> 
 pub(crate) fn ask(protocol: isize, messages: &[u8], count: usize) -> anyhow::Result<Socket> {
     let mut socket = Socket::new(protocol).context("open netlink")?;
     socket.bind_auto().context("bind netlink")?;
+    ask_again(socket, messages, count)
+}
+
+/// The same on a socket whose answers have all been read.
+///
+/// # Errors
+/// When the kernel does not take them.
+pub(crate) fn ask_again(socket: Socket, messages: &[u8], count: usize) -> anyhow::Result<Socket> {
     // An answer that finds no room is lost, and with it the knowledge of what became of the whole batch.
     let room = count * ACKNOWLEDGEMENT_BYTES + ANSWER_BYTES;
     let sent = messages.len() + ANSWER_BYTES;

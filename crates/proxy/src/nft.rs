@@ -17,23 +17,18 @@ use nftnl_sys as sys;
 
 use crate::model::{Address, Cidr, Front, Protocol, Target};
 use crate::netlink;
-use crate::ruleset::{self, Lot, Op, Ruleset, Verdict};
+use crate::ruleset::{self, DRAWN_TARGETS_MAX, List, Lot, Op, Ruleset, Verdict};
 
 mod expressions;
+mod fixed;
 pub mod policies;
 
-use expressions::{
-    DESTINATION, compare, destination, destination_port, expr, from_elsewhere, immediate, look_up,
-    mark, mask, new_destination, of_this_machine, protocol, random, refuse, remember, source,
-    to_room,
-};
+use expressions::{compare, immediate, look_up, mask, new_destination, random, remember, source};
 
 const TABLE: &CStr = c"ironclad";
 const REFUSE: &CStr = c"refuse";
 /// The interface behind which Services are served by copying. What goes there keeps its source.
 pub(crate) const ROOM: &str = "ironclad.svc";
-/// Set on packets whose source is to become the node's.
-const MARK: u32 = 0x4000;
 
 // Registers of four bytes; see nftables' `enum nft_registers`.
 const R0: u32 = 8;
@@ -183,6 +178,15 @@ struct Set {
     timeout_s: u32,
 }
 
+/// Which map has the targets of a front.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Targets {
+    /// That of all fronts with so many.
+    Among(u32),
+    /// One of the [`SHARES`] for fronts with more.
+    Share(u32),
+}
+
 /// What a set holds: a key, and in a map what is found under it.
 type Element = (Vec<u8>, Value);
 
@@ -231,11 +235,26 @@ impl Set {
         Ok(Self { flags, timeout_s, ..Self::fixed::<A>(&name, id, A::TYPE, None) })
     }
 
-    /// From what was drawn at a front to a target: one of [`SHARES`] such maps.
-    fn targets<A: Family>(share: u32) -> Self {
+    fn list<A: Family>(list: List) -> Self {
+        let name = match list {
+            List::Marked => c"marked",
+            List::MarkedOutsiders => c"marked-outsiders",
+            List::Drawn => c"drawn",
+            List::InsidersOnly => c"insiders-only",
+            List::IfOwn => c"if-own",
+        };
+        Self::fixed::<A>(name, 6 + list as u32, joined(&[A::TYPE, PROTOCOL, PORT]), None)
+    }
+
+    /// From what was drawn at a front to a target.
+    fn targets<A: Family>(of: Targets) -> Self {
         let key = joined(&[A::TYPE, PROTOCOL, PORT, NUMBER]);
-        let name = CString::new(format!("targets-{share}")).unwrap_or_default();
-        Self::fixed::<A>(&name, 6 + share, key, Some(joined(&[A::TYPE, PORT])))
+        let (name, id) = match of {
+            Targets::Among(count) => (format!("one-of-{count}"), 16 + SHARES + count),
+            Targets::Share(share) => (format!("one-of-many-{share}"), 16 + share),
+        };
+        let name = CString::new(name).unwrap_or_default();
+        Self::fixed::<A>(&name, id, key, Some(joined(&[A::TYPE, PORT])))
     }
 
     fn raw(&self, part: &Part<'_>) -> *mut sys::nftnl_set {
@@ -329,9 +348,9 @@ unsafe impl NlMsg for SetMessage<'_> {
     }
 }
 
-/// Maps that share the targets of all fronts. For each new element the kernel goes through all rules that use its map, and for each
-/// such rule through all elements: with one map for 10,000 Services it takes ten seconds, with one for each a minute.
-const SHARES: u32 = 64;
+/// Maps that share the targets of fronts with rules of their own. For each new element the kernel goes through all rules that use its
+/// map, and it looks for each map among all others: neither one for all will do, nor one for each.
+const SHARES: u32 = 16;
 /// What one expression loads at most.
 const REGISTERS_BYTES: usize = 16;
 /// Elements of one message: what a page of the batch holds with room to spare.
@@ -374,15 +393,14 @@ fn whole_key<A: Family>(front: &Front<A>) -> Vec<u8> {
 }
 
 /// In which of the maps of targets a front has its own.
-fn share<A: Family>(front: &Front<A>) -> u32 {
-    whole_key(front).into_iter().map(u32::from).sum::<u32>() % SHARES
+fn share<A: Family>(front: &Front<A>) -> Targets {
+    Targets::Share(whole_key(front).into_iter().map(u32::from).sum::<u32>() % SHARES)
 }
 
 /// One transaction in the making.
-struct Writer<'a, A> {
+struct Writer<'a> {
     batch: Batch,
     table: &'a Table,
-    pods: Cidr<A>,
     /// Ids of sets made in this transaction.
     next_id: u32,
 }
@@ -393,20 +411,22 @@ struct Writer<'a, A> {
 /// When the kernel refuses, with the errno it gave.
 pub fn rebuild<A: Family>(rules: &Ruleset<A>, pods: Cidr<A>) -> anyhow::Result<()> {
     let table = Table::new(TABLE, A::PROTOCOL);
-    let mut writer = Writer::new(&table, pods);
+    let mut writer = Writer::new(&table);
     // Adding first makes the deletion succeed where there was none.
     writer.batch.add(&table, MsgType::Add);
     writer.batch.add(&table, MsgType::Del);
     writer.batch.add(&table, MsgType::Add);
     let both = [true, false];
     let fronts = both.iter().flat_map(|addresses| both.map(|s| Set::fronts::<A>(*addresses, s)));
-    let targets = (0..SHARES).map(Set::targets::<A>);
-    for set in fronts.chain([Set::loops::<A>()]).chain(targets) {
+    let lists = [List::Marked, List::MarkedOutsiders, List::Drawn, List::InsidersOnly, List::IfOwn]
+        .map(Set::list::<A>);
+    let targets =
+        (1..=DRAWN_TARGETS_MAX).map(Targets::Among).chain((0..SHARES).map(Targets::Share));
+    for set in fronts.chain(lists).chain([Set::loops::<A>()]).chain(targets.map(Set::targets::<A>))
+    {
         writer.set(&set, Part::New);
     }
-    add_hooks::<A>(&mut writer.batch, &table);
-    add_masquerade(&mut writer.batch, &table, pods);
-    add_refusals::<A>(&mut writer.batch, &table);
+    fixed::add(&mut writer.batch, &table, pods);
     for op in &ruleset::diff(&Ruleset::default(), rules) {
         writer.write(op)?;
     }
@@ -417,21 +437,21 @@ pub fn rebuild<A: Family>(rules: &Ruleset<A>, pods: Cidr<A>) -> anyhow::Result<(
 ///
 /// # Errors
 /// When the kernel refuses, with the errno it gave; nothing is changed then.
-pub fn apply<A: Family>(ops: &[Op<A>], pods: Cidr<A>) -> anyhow::Result<()> {
+pub fn apply<A: Family>(ops: &[Op<A>]) -> anyhow::Result<()> {
     if ops.is_empty() {
         return Ok(());
     }
     let table = Table::new(TABLE, A::PROTOCOL);
-    let mut writer = Writer::new(&table, pods);
+    let mut writer = Writer::new(&table);
     for op in ops {
         writer.write(op)?;
     }
     send(&writer.batch.finalize())
 }
 
-impl<'a, A: Family> Writer<'a, A> {
-    fn new(table: &'a Table, pods: Cidr<A>) -> Self {
-        Self { batch: Batch::new(), table, pods, next_id: 100 }
+impl<'a> Writer<'a> {
+    fn new(table: &'a Table) -> Self {
+        Self { batch: Batch::new(), table, next_id: 100 }
     }
 
     fn id(&mut self) -> u32 {
@@ -443,7 +463,7 @@ impl<'a, A: Family> Writer<'a, A> {
         self.batch.add(&SetMessage(set, part), MsgType::Add);
     }
 
-    fn write(&mut self, op: &Op<A>) -> anyhow::Result<()> {
+    fn write<A: Family>(&mut self, op: &Op<A>) -> anyhow::Result<()> {
         let named = |name: &str| CString::new(name).context("name of a chain");
         match op {
             Op::AddSet(name, timeout_s) => {
@@ -480,6 +500,18 @@ impl<'a, A: Family> Writer<'a, A> {
                 let element = [(key(front), Value::None)];
                 self.set(&Set::of(front, verdict), Part::Take(&element));
             }
+            Op::List(all) | Op::Unlist(all) => {
+                for some in all.chunk_by(|a, b| a.0 == b.0) {
+                    let elements: Vec<_> =
+                        some.iter().map(|(_, front)| (whole_key(front), Value::None)).collect();
+                    change(
+                        &mut self.batch,
+                        &Set::list::<A>(some[0].0),
+                        matches!(op, Op::List(_)),
+                        &elements,
+                    );
+                }
+            }
             Op::AddTargets(targets) => self.targets(targets, true),
             Op::RemoveTargets(targets) => self.targets(targets, false),
             Op::AddLoops(pods) => {
@@ -492,21 +524,25 @@ impl<'a, A: Family> Writer<'a, A> {
     }
 
     /// Puts targets into their maps, or takes them out.
-    fn targets(&mut self, all: &[(Lot<A>, Target<A>)], put: bool) {
-        let mut shares: BTreeMap<u32, Vec<Element>> = BTreeMap::new();
-        for ((front, drawn), target) in all {
+    fn targets<A: Family>(&mut self, all: &[(Lot<A>, Target<A>)], put: bool) {
+        let mut shares: BTreeMap<Targets, Vec<Element>> = BTreeMap::new();
+        for (Lot { front, among, drawn }, target) in all {
             let key = [whole_key(front), drawn.to_ne_bytes().to_vec()].concat();
             let [high, low] = target.port.to_be_bytes();
             let value = [target.address.bytes(), vec![high, low, 0, 0]].concat();
-            shares.entry(share(front)).or_default().push((key, Value::Bytes(value)));
+            let map = among.map_or_else(|| share(front), Targets::Among);
+            shares.entry(map).or_default().push((key, Value::Bytes(value)));
         }
         for (share, elements) in shares {
             change(&mut self.batch, &Set::targets::<A>(share), put, &elements);
         }
     }
 
-    fn step(&mut self, chain: &Chain<'_>, step: &ruleset::Rule<A>) -> anyhow::Result<()> {
-        let set_mark = || [immediate(&MARK.to_ne_bytes(), R0), mark(R0, true)];
+    fn step<A: Family>(
+        &mut self,
+        chain: &Chain<'_>,
+        step: &ruleset::Rule<A>,
+    ) -> anyhow::Result<()> {
         let mut rule: Vec<Expr> = Vec::new();
         match step {
             ruleset::Rule::Only(ranges) => {
@@ -514,11 +550,6 @@ impl<'a, A: Family> Writer<'a, A> {
                     rule.extend(within(source::<A>, *range, true));
                 }
                 rule.push(policies::verdict(policies::DROP));
-            }
-            ruleset::Rule::Mark => rule.extend(set_mark()),
-            ruleset::Rule::MarkOutsiders => {
-                rule.extend(within(source::<A>, self.pods, true));
-                rule.extend(set_mark());
             }
             ruleset::Rule::Again { set, timeout_s, target } => {
                 let set = Set::clients::<A>(set, *timeout_s, 0)?;
@@ -534,7 +565,6 @@ impl<'a, A: Family> Writer<'a, A> {
                 rule.extend([source::<A>(R0), remember(&set, R0)]);
                 rule.extend(send_to(target));
             }
-            ruleset::Rule::To(target) => rule.extend(send_to(target)),
             ruleset::Rule::Any(front, count) => {
                 // The front first, as much of it at a time as one expression loads, then what is drawn.
                 let mut register = R0;
@@ -542,9 +572,7 @@ impl<'a, A: Family> Writer<'a, A> {
                     rule.push(immediate(part, register));
                     register += u32::try_from(part.len() / 4).unwrap_or(0);
                 }
-                rule.push(random(*count, register));
-                rule.push(look_up(&Set::targets::<A>(share(front)), R0, Some(R0)));
-                rule.push(new_destination::<A>());
+                rule.extend(draw::<A>(*count, share(front)));
             }
         }
         add_rule(&mut self.batch, chain, rule);
@@ -557,101 +585,15 @@ fn within<A: Family>(end: fn(u32) -> Expr, range: Cidr<A>, not: bool) -> [Expr; 
     [end(R0), mask(R0, &range.bits()), compare(R0, &range.start(), not)]
 }
 
+/// Sends a packet to one of so many targets of the front that is in the first registers, if a map has them.
+fn draw<A: Family>(count: u32, of: Targets) -> [Expr; 3] {
+    let target = look_up(&Set::targets::<A>(of), R0, Some(R0));
+    [random(count, after::<A>() + 2), target, new_destination::<A>()]
+}
+
 fn send_to<A: Family>(target: &Target<A>) -> [Expr; 3] {
     let address = immediate(&target.address.bytes(), R0);
     [address, immediate(&target.port.to_be_bytes(), after::<A>()), new_destination::<A>()]
-}
-
-/// Where packets meet the maps: on arrival, and when this machine itself sends them.
-fn add_hooks<A: Family>(batch: &mut Batch, table: &Table) {
-    const DESTINATION_NAT: i32 = -100;
-    for (name, hook) in [(c"prerouting", Hook::PreRouting), (c"output", Hook::Out)] {
-        let mut chain = Chain::new(name, table);
-        chain.set_type(ChainType::Nat);
-        chain.set_hook(hook, DESTINATION_NAT);
-        chain.set_policy(Policy::Accept);
-        batch.add(&chain, MsgType::Add);
-        if matches!(hook, Hook::PreRouting) {
-            // Host ports of the loopback address are for this machine, not for pods and neighbours.
-            let strangers = from_elsewhere().into_iter();
-            let loopback = within(destination::<A>, A::LOOPBACK, false);
-            add_rule(
-                batch,
-                &chain,
-                strangers.chain(loopback).chain([policies::verdict(policies::DROP)]),
-            );
-        }
-        add_look_ups::<A>(batch, &chain, true);
-    }
-}
-
-/// The rules that look a packet's destination up, as an address and as a port of this machine.
-fn add_look_ups<A: Family>(batch: &mut Batch, chain: &Chain<'_>, served: bool) {
-    let look_up =
-        |addresses: bool| look_up(&Set::fronts::<A>(addresses, served), R0, Some(VERDICT));
-    let next = after::<A>();
-    let rest = [protocol(next), destination_port(next + 1), look_up(true)];
-    add_rule(batch, chain, [destination::<A>(R0)].into_iter().chain(rest));
-    let port = [protocol(R0), destination_port(R1), look_up(false)];
-    add_rule(batch, chain, of_this_machine(DESTINATION).into_iter().chain(port));
-}
-
-/// Gives the node's address to marked packets, and to those that pods send out of the cluster.
-fn add_masquerade<A: Family>(batch: &mut Batch, table: &Table, pods: Cidr<A>) {
-    const SOURCE_NAT: i32 = 100;
-    let mut chain = Chain::new(c"postrouting", table);
-    chain.set_type(ChainType::Nat);
-    chain.set_hook(Hook::PostRouting, SOURCE_NAT);
-    chain.set_policy(Policy::Accept);
-    batch.add(&chain, MsgType::Add);
-    add_rule(batch, &chain, to_room().into_iter().chain([policies::verdict(policies::ACCEPT)]));
-    let masquerade = || expr(c"masq", &[]);
-    let marked = [
-        mark(R0, false),
-        mask(R0, &MARK.to_ne_bytes()),
-        compare(R0, &0_u32.to_ne_bytes(), true),
-        masquerade(),
-    ];
-    add_rule(batch, &chain, marked);
-    // A pod that reaches itself through its Service must see the answer come from there.
-    let own = [
-        source::<A>(R0),
-        destination::<A>(after::<A>()),
-        look_up(&Set::loops::<A>(), R0, None),
-        masquerade(),
-    ];
-    add_rule(batch, &chain, own);
-    // A pod cannot answer to the loopback address, from which this machine may ask at a host port.
-    let mut local: Vec<Expr> = within(source::<A>, A::LOOPBACK, false).into();
-    local.extend(within(destination::<A>, pods, false));
-    local.push(masquerade());
-    add_rule(batch, &chain, local);
-    let mut leaving: Vec<Expr> = Vec::new();
-    leaving.extend(within(source::<A>, pods, false));
-    leaving.extend(within(destination::<A>, pods, true));
-    leaving.push(masquerade());
-    add_rule(batch, &chain, leaving);
-}
-
-/// Refuses connections to Services that nobody serves.
-fn add_refusals<A: Family>(batch: &mut Batch, table: &Table) {
-    const FILTER: i32 = 0;
-    let refusals = Chain::new(REFUSE, table);
-    batch.add(&refusals, MsgType::Add);
-    let tcp = [protocol(R0), compare(R0, &[Protocol::Tcp.number()], false), refuse::<A>(true)];
-    add_rule(batch, &refusals, tcp);
-    add_rule(batch, &refusals, [refuse::<A>(false)]);
-    for (name, hook) in [
-        (c"filter-forward", Hook::Forward),
-        (c"filter-output", Hook::Out),
-        (c"filter-input", Hook::In),
-    ] {
-        let mut chain = Chain::new(name, table);
-        chain.set_hook(hook, FILTER);
-        chain.set_policy(Policy::Accept);
-        batch.add(&chain, MsgType::Add);
-        add_look_ups::<A>(batch, &chain, false);
-    }
 }
 
 /// Removes all our rules.
@@ -672,10 +614,23 @@ pub fn cleanup() -> anyhow::Result<()> {
 
 /// Sends a batch and waits until every message of it is acknowledged.
 fn send(batch: &nftnl::FinalizedBatch) -> anyhow::Result<()> {
+    thread_local! {
+        /// Closing one waits until the kernel has freed what was removed, some ten milliseconds.
+        static KEPT: std::cell::Cell<Option<netlink_sys::Socket>> = const { std::cell::Cell::new(None) };
+    }
     let mut whole = Vec::new();
     for page in batch {
         whole.extend_from_slice(page);
     }
     let count = batch.sequence_numbers().len();
-    netlink::acknowledged(&netlink::ask(netlink::NETLINK_NETFILTER, &whole, count)?, count)
+    let socket = match KEPT.take() {
+        Some(kept) => netlink::ask_again(kept, &whole, count)?,
+        None => netlink::ask(netlink::NETLINK_NETFILTER, &whole, count)?,
+    };
+    netlink::acknowledged(&socket, count)?;
+    // What is still to be read would be taken for answers to the next batch.
+    if socket.recv(&mut &mut [0; 1][..], libc::MSG_DONTWAIT).is_err() {
+        KEPT.set(Some(socket));
+    }
+    Ok(())
 }

@@ -2,21 +2,23 @@
 //!
 //! Knows nothing of the kernel: `nft` commits the difference. Both sides of a change are models of those fronts that differ, or
 //! of all.
+//!
+//! Most fronts have no rule of their own: they are elements of sets and maps that fixed rules look into. The kernel goes through
+//! all rules anew when one changes, but not when an element does.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use crate::model::{Address, Backend, Cidr, Front, Masquerade, Model, Target};
 
+/// For fronts with up to so many targets there are fixed rules, one for each number.
+pub const DRAWN_TARGETS_MAX: u32 = 32;
+
 /// A step of the chain of one front. A packet takes the steps in order until one has sent it somewhere.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Rule<A = Ipv4Addr> {
     /// Clients of other ranges are not heard.
     Only(Vec<Cidr<A>>),
-    /// The packet's source will become the node's.
-    Mark,
-    /// The same, unless a pod sent it.
-    MarkOutsiders,
     /// A client that was sent to this target lately is sent there again.
     Again {
         /// The set of such clients.
@@ -37,8 +39,6 @@ pub enum Rule<A = Ipv4Addr> {
         /// Where to.
         target: Target<A>,
     },
-    /// Sent to this target.
-    To(Target<A>),
     /// Sent by lot to one of so many, which are the front's in [`Ruleset::targets`].
     Any(Front<A>, u32),
 }
@@ -52,6 +52,21 @@ pub enum Verdict {
     Refuse,
 }
 
+/// A set of fronts for which fixed rules do the same.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum List {
+    /// The packet's source will become the node's.
+    Marked,
+    /// The same, unless a pod sent it.
+    MarkedOutsiders,
+    /// Sent by lot to one of the front's [`Ruleset::targets`], unless its chain has sent it somewhere.
+    Drawn,
+    /// Nobody is heard but pods and this machine.
+    InsidersOnly,
+    /// Passed over unless the address is one of this machine: a pod may write any as its `hostIP`.
+    IfOwn,
+}
+
 /// All rules that depend on Services.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ruleset<A = Ipv4Addr> {
@@ -61,21 +76,30 @@ pub struct Ruleset<A = Ipv4Addr> {
     pub chains: BTreeMap<String, Vec<Rule<A>>>,
     /// What happens where.
     pub verdicts: BTreeMap<Front<A>, Verdict>,
-    /// Where clients are sent by lot: a target for each number from 0 on. All fronts share maps of them: the kernel looks for each
-    /// map among all others, and goes through all rules anew when one changes, but not when an element of a map does.
+    /// Which fronts are on which list.
+    pub listed: BTreeSet<(List, Front<A>)>,
+    /// Where clients are sent by lot: a target for each number from 0 on.
     pub targets: BTreeMap<Lot<A>, Target<A>>,
     /// Pods that may reach themselves through a Service.
     pub loops: BTreeSet<A>,
 }
 
-/// A front and what was drawn there.
-pub type Lot<A = Ipv4Addr> = (Front<A>, u32);
+/// What was drawn at a front.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Lot<A = Ipv4Addr> {
+    /// Where.
+    pub front: Front<A>,
+    /// Among how many, if a fixed rule draws.
+    pub among: Option<u32>,
+    /// The number.
+    pub drawn: u32,
+}
 
 impl<A> Default for Ruleset<A> {
     fn default() -> Self {
         let (sets, chains) = (BTreeMap::new(), BTreeMap::new());
         let (verdicts, targets) = (BTreeMap::new(), BTreeMap::new());
-        Self { sets, chains, verdicts, targets, loops: BTreeSet::new() }
+        Self { sets, chains, verdicts, targets, listed: BTreeSet::new(), loops: BTreeSet::new() }
     }
 }
 
@@ -94,6 +118,10 @@ pub enum Op<A = Ipv4Addr> {
     AddVerdict(Front<A>, Verdict),
     /// Stop that.
     RemoveVerdict(Front<A>, Verdict),
+    /// Put fronts on lists.
+    List(Vec<(List, Front<A>)>),
+    /// Take them off.
+    Unlist(Vec<(List, Front<A>)>),
     /// Send clients who draw this there.
     AddTargets(Vec<(Lot<A>, Target<A>)>),
     /// Send them there no more.
@@ -116,13 +144,26 @@ pub fn ruleset<A: Address>(model: &Model<A>, balance: bool) -> Ruleset<A> {
             rules.verdicts.insert(*front, Verdict::Refuse);
             continue;
         }
-        let chain = chain_name(front);
-        let mut steps = clients(backend);
-        if balance || backend.host_port {
-            steps.extend(choice(&chain, *front, backend, &mut rules));
+        rules.listed.extend(match backend.masquerade {
+            Masquerade::Never => None,
+            Masquerade::Outsiders => Some((List::MarkedOutsiders, *front)),
+            Masquerade::Always => Some((List::Marked, *front)),
+        });
+        rules.listed.extend(backend.insiders_only.then_some((List::InsidersOnly, *front)));
+        rules.listed.extend(backend.host_port.then_some((List::IfOwn, *front)));
+        let mut steps = Vec::new();
+        if !backend.sources.is_empty() {
+            steps.push(Rule::Only(backend.sources.clone()));
         }
-        rules.chains.insert(chain.clone(), steps);
-        rules.verdicts.insert(*front, Verdict::Chain(chain));
+        if balance || backend.host_port {
+            steps.extend(affinity(front, backend, &mut rules));
+            // A full set remembers nobody more, but everybody is sent somewhere.
+            steps.extend(lots(*front, backend, &mut rules));
+        }
+        if !steps.is_empty() {
+            rules.chains.insert(chain_name(front), steps);
+            rules.verdicts.insert(*front, Verdict::Chain(chain_name(front)));
+        }
         rules.loops.extend(backend.targets.iter().map(|target| target.address));
     }
     rules
@@ -137,36 +178,28 @@ fn chain_name<A: Address>(front: &Front<A>) -> String {
     }
 }
 
-/// What is done about clients before they get a pod.
-fn clients<A: Address>(backend: &Backend<A>) -> Vec<Rule<A>> {
-    let mut steps = Vec::new();
-    if !backend.sources.is_empty() {
-        steps.push(Rule::Only(backend.sources.clone()));
-    }
-    match backend.masquerade {
-        Masquerade::Never => {}
-        Masquerade::Outsiders => steps.push(Rule::MarkOutsiders),
-        Masquerade::Always => steps.push(Rule::Mark),
-    }
-    steps
-}
-
-/// How they get one.
-fn choice<A: Address>(
-    chain: &str,
+/// Lets clients get a pod by lot; the rule for that if no fixed one does.
+fn lots<A: Address>(
     front: Front<A>,
     backend: &Backend<A>,
     rules: &mut Ruleset<A>,
+) -> Option<Rule<A>> {
+    let count = u32::try_from(backend.targets.len()).unwrap_or(u32::MAX);
+    let among = (count <= DRAWN_TARGETS_MAX).then_some(count);
+    let lots = (0..).map(|drawn| Lot { front, among, drawn });
+    rules.targets.extend(lots.zip(backend.targets.iter().cloned()));
+    rules.listed.extend(among.map(|_| (List::Drawn, front)));
+    among.is_none().then_some(Rule::Any(front, count))
+}
+
+/// How clients keep their pods, if they do.
+fn affinity<A: Address>(
+    front: &Front<A>,
+    backend: &Backend<A>,
+    rules: &mut Ruleset<A>,
 ) -> Vec<Rule<A>> {
-    let any = if let [target] = backend.targets.as_slice() {
-        Rule::To(target.clone())
-    } else {
-        let lots = (0..).map(|drawn| (front, drawn)).zip(backend.targets.iter().cloned());
-        rules.targets.extend(lots);
-        Rule::Any(front, u32::try_from(backend.targets.len()).unwrap_or(u32::MAX))
-    };
-    let Some(timeout_s) = backend.affinity_s else { return vec![any] };
-    let mut steps = Vec::new();
+    let Some(timeout_s) = backend.affinity_s else { return Vec::new() };
+    let (chain, mut steps) = (chain_name(front), Vec::new());
     // The timeout is part of the name, because a set cannot change its own.
     let set =
         |target: &Target<A>| format!("{chain}-{}-{}-{timeout_s}s", target.address, target.port);
@@ -179,8 +212,6 @@ fn choice<A: Address>(
     for (one_in, target) in left.zip(&backend.targets) {
         steps.push(Rule::Begin { set: set(target), timeout_s, one_in, target: target.clone() });
     }
-    // A full set remembers nobody more, but everybody is sent somewhere.
-    steps.push(any);
     steps
 }
 
@@ -209,6 +240,10 @@ pub fn diff<A: Address>(old: &Ruleset<A>, new: &Ruleset<A>) -> Vec<Op<A>> {
             ops.push(Op::AddVerdict(*front, verdict.clone()));
         }
     }
+    let [off, on] = [(old, new), (new, old)]
+        .map(|(one, other)| one.listed.difference(&other.listed).copied().collect::<Vec<_>>());
+    ops.extend((!off.is_empty()).then_some(Op::Unlist(off)));
+    ops.extend((!on.is_empty()).then_some(Op::List(on)));
     let only_in = |one: &Ruleset<A>, other: &Ruleset<A>| -> Vec<(Lot<A>, Target<A>)> {
         let differs = |(lot, target): &(&_, &_)| other.targets.get(lot) != Some(*target);
         one.targets.iter().filter(differs).map(|(lot, target)| (*lot, target.clone())).collect()
@@ -249,17 +284,15 @@ mod tests {
         let to = |t: &Target| format!("{}:{}", t.address, t.port);
         let step = |rule: &Rule| match rule {
             Rule::Only(ranges) => format!("only {ranges:?}"),
-            Rule::Mark => "mark".to_owned(),
-            Rule::MarkOutsiders => "mark outsiders".to_owned(),
             Rule::Again { target, .. } => format!("again {}", to(target)),
             Rule::Begin { one_in, target, .. } => format!("1/{one_in} {}", to(target)),
-            Rule::To(target) => format!("to {}", to(target)),
             Rule::Any(_, count) => format!("any of {count}"),
         };
         let lots = |targets: &[(Lot, Target)]| -> String {
-            let lot = |((_, drawn), target): &(Lot, Target)| format!(" {drawn}={}", to(target));
+            let lot = |(lot, target): &(Lot, Target)| format!(" {}={}", lot.drawn, to(target));
             targets.iter().map(lot).collect()
         };
+        let lists = |all: &[(List, Front)]| all.iter().map(|(list, _)| *list).collect::<Vec<_>>();
         let line = |op: &Op| match op {
             Op::AddSet(name, timeout_s) => format!("set {name} {timeout_s}s"),
             Op::AddChain(name) => format!("chain {name}"),
@@ -271,6 +304,8 @@ mod tests {
             Op::AddVerdict(_, Verdict::Refuse) => "refuse".into(),
             Op::RemoveVerdict(_, Verdict::Chain(name)) => format!("no more to {name}"),
             Op::RemoveVerdict(_, Verdict::Refuse) => "refuse no more".into(),
+            Op::List(all) => format!("on {:?}", lists(all)),
+            Op::Unlist(all) => format!("off {:?}", lists(all)),
             Op::AddTargets(targets) => format!("send{}", lots(targets)),
             Op::RemoveTargets(targets) => format!("no more{}", lots(targets)),
             Op::AddLoops(pods) => format!("loop {pods:?}"),
@@ -286,13 +321,11 @@ mod tests {
     }
 
     #[test]
-    fn a_new_service_gets_a_chain() {
+    fn a_new_service_needs_no_rule() {
         check(
             &Model::default(),
             &model(&[5, 6], None),
-            "chain svc-10.96.0.9-6-80
-             fill svc-10.96.0.9-6-80: mark outsiders, any of 2
-             lead to svc-10.96.0.9-6-80
+            "on [MarkedOutsiders, Drawn]
              send 0=10.244.0.5:8080 1=10.244.0.6:8080
              loop [10.244.0.5, 10.244.0.6]",
         );
@@ -310,13 +343,12 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_pod_touches_its_own_chain_only() {
+    fn a_lost_pod_changes_no_rule() {
         check(
             &model(&[5, 6], None),
             &model(&[5], None),
-            "empty svc-10.96.0.9-6-80
-             fill svc-10.96.0.9-6-80: mark outsiders, to 10.244.0.5:8080
-             no more 0=10.244.0.5:8080 1=10.244.0.6:8080",
+            "no more 0=10.244.0.5:8080 1=10.244.0.6:8080
+             send 0=10.244.0.5:8080",
         );
     }
 
@@ -325,10 +357,9 @@ mod tests {
         check(
             &model(&[5], None),
             &model(&[], None),
-            "no more to svc-10.96.0.9-6-80
-             refuse
-             empty svc-10.96.0.9-6-80
-             remove chain svc-10.96.0.9-6-80",
+            "refuse
+             off [MarkedOutsiders, Drawn]
+             no more 0=10.244.0.5:8080",
         );
     }
 
@@ -339,7 +370,7 @@ mod tests {
             &model(&[5, 7], Some(60)),
             "set svc-10.96.0.9-6-80-10.244.0.7-8080-60s 60s
              empty svc-10.96.0.9-6-80
-             fill svc-10.96.0.9-6-80: mark outsiders, again 10.244.0.5:8080, again 10.244.0.7:8080, 1/2 10.244.0.5:8080, 1/1 10.244.0.7:8080, any of 2
+             fill svc-10.96.0.9-6-80: again 10.244.0.5:8080, again 10.244.0.7:8080, 1/2 10.244.0.5:8080, 1/1 10.244.0.7:8080
              no more 1=10.244.0.6:8080
              send 1=10.244.0.7:8080
              loop [10.244.0.7]
@@ -350,14 +381,24 @@ mod tests {
     #[test]
     fn where_something_else_chooses_rules_only_mark() {
         let ops = diff(&Ruleset::default(), &ruleset(&model(&[5, 6], Some(60)), false));
-        assert!(
-            text(&ops)
-                .starts_with("chain svc-10.96.0.9-6-80\nfill svc-10.96.0.9-6-80: mark outsiders\n")
-        );
+        assert_eq!(text(&ops), "on [MarkedOutsiders]\nloop [10.244.0.5, 10.244.0.6]");
     }
 
     #[test]
     fn nothing_changed_nothing_sent() {
         check(&model(&[5, 6], Some(9)), &model(&[5, 6], Some(9)), "");
+    }
+
+    #[test]
+    fn a_service_with_many_pods_has_a_rule_of_its_own() {
+        let pods: Vec<u8> = (1..=34).collect();
+        check(
+            &model(&pods, None),
+            &model(&pods[..33], None),
+            "empty svc-10.96.0.9-6-80
+             fill svc-10.96.0.9-6-80: any of 33
+             no more 33=10.244.0.34:8080",
+        );
+        assert!(ruleset(&model(&pods[..32], None), true).chains.is_empty());
     }
 }

@@ -14,7 +14,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1 as meta;
 
 use crate::devices::{Wish, wishes};
 use crate::profile::Profile;
-use crate::seen::{Container, Pod};
+use crate::seen::{Container, Pod, PodSpec};
 
 /// The topology that is one node.
 pub const HOSTNAME: &str = "kubernetes.io/hostname";
@@ -351,15 +351,15 @@ impl Ask {
         profile: &Arc<Profile>,
         topology: &mut impl FnMut(&str) -> usize,
     ) -> Self {
-        let spec = pod.spec.clone().unwrap_or_default();
-        let labels = pod.metadata.labels.clone().unwrap_or_default();
+        let none = PodSpec::default();
+        let spec = pod.spec.as_ref().unwrap_or(&none);
         let shape = shape(pod, topology);
         let spread = spread(&spec.topology_spread_constraints, &shape, profile, topology);
         let node_affinity = spec.affinity.as_ref().and_then(|a| a.node_affinity.as_ref());
         let status = pod.status.as_ref();
         let since = status.and_then(|s| s.start_time.as_ref());
         let since = since.or(pod.metadata.creation_timestamp.as_ref());
-        let group = labels.get(GROUP).zip(labels.get(GROUP_MIN));
+        let group = pod.metadata.labels.as_ref().and_then(|l| l.get(GROUP).zip(l.get(GROUP_MIN)));
         let images = spec.init_containers.iter().flatten().chain(&spec.containers);
         let claims = spec.volumes.iter().flatten().filter_map(|v| {
             let named = v.persistent_volume_claim.as_ref().map(|c| c.claim_name.clone());
@@ -396,9 +396,9 @@ impl Ask {
             node_preferred: node_affinity
                 .and_then(|a| a.preferred_during_scheduling_ignored_during_execution.clone())
                 .unwrap_or_default(),
-            tolerations: spec.tolerations.unwrap_or_default(),
-            node_name: spec.node_name.unwrap_or_default(),
-            node_selector: spec.node_selector.unwrap_or_default(),
+            tolerations: spec.tolerations.clone().unwrap_or_default(),
+            node_name: spec.node_name.clone().unwrap_or_default(),
+            node_selector: spec.node_selector.clone().unwrap_or_default(),
             group: group
                 .and_then(|(name, least)| least.parse().ok().map(|least| (name.clone(), least))),
             nominated: status.and_then(|s| s.nominated_node_name.clone()).unwrap_or_default(),

@@ -25,7 +25,7 @@ use crate::extend::{self, Extender};
 use crate::filters::{Plugin, Plugins};
 use crate::news::{self, Hear};
 use crate::place::{Nowhere, Placement};
-use crate::preempt::{Preemption, Victim};
+use crate::preempt::{Preemption, Victim, waits_for_victims};
 use crate::seen::Pod;
 use crate::volumes::{SELECTED_NODE, Step};
 use crate::world::{Decided, World};
@@ -355,7 +355,7 @@ async fn bind(client: &Client, shared: &Shared, placed: &[Placed]) {
     }
     for (extender, one) in others {
         let error = extender.bind(&one.0, &one.2).await.err();
-        bound(shared, one, error, false);
+        bound(shared, one, error);
     }
     if !own.is_empty() {
         bind_batch(client, shared, &own).await;
@@ -378,20 +378,18 @@ async fn bind_batch(client: &Client, shared: &Shared, placed: &[&Placed]) {
             tracing::info!(%error, "batch was not bound, trying again");
             let mut world = shared.world.lock();
             for (ask, _, _) in placed {
-                world.take_back(ask);
-                world.queue.fail(&ask.key, now);
+                world.not_bound(ask, now);
             }
             return;
         }
     }
     for (placed, error) in placed.iter().zip(each) {
-        let gone = error.as_ref().is_some_and(client::Error::is_not_found);
-        bound(shared, placed, error.map(|error| error.to_string()), gone);
+        bound(shared, placed, error.map(|error| error.to_string()));
     }
 }
 
-/// A pod was bound, or was not; it may be `gone`.
-fn bound(shared: &Shared, (ask, pod, node): &Placed, error: Option<String>, gone: bool) {
+/// A pod was bound, or was not.
+fn bound(shared: &Shared, (ask, pod, node): &Placed, error: Option<String>) {
     let key = &ask.key;
     let Some(error) = error else {
         let message = format!("Successfully assigned {key} to {node}");
@@ -399,11 +397,7 @@ fn bound(shared: &Shared, (ask, pod, node): &Placed, error: Option<String>, gone
         return;
     };
     tracing::info!(%key, node, error, "pod was not bound");
-    let mut world = shared.world.lock();
-    world.take_back(ask);
-    if !gone {
-        world.queue.fail(key, shared.ctx.clock.monotonic());
-    }
+    shared.world.lock().not_bound(ask, shared.ctx.clock.monotonic());
 }
 
 /// Says why pods have no place, and makes room for those that others have to yield to.
@@ -419,7 +413,10 @@ async fn refuse(
     for (ask, pod, why) in refused {
         shared.world.lock().queue.refuse(&ask.key, now, why.by);
         shared.record(ask, pod, "Warning", "FailedScheduling", why.message.clone());
-        let node = why.preemptions.first().map(|p| p.node.as_str());
+        // A place is not kept for who cannot have it any more.
+        let in_vain =
+            !ask.nominated.is_empty() && !waits_for_victims(ask, &shared.world.lock().snapshot);
+        let node = why.preemptions.first().map(|p| p.node.as_str()).or(in_vain.then_some(""));
         let condition = json!({
             "type": "PodScheduled", "status": "False", "reason": "Unschedulable",
             "message": why.message,

@@ -88,6 +88,26 @@ impl Plugin {
         }
     }
 
+    /// Whether there can be a node that it refuses this pod. Most pods ask for little, and most filters need see no node.
+    fn concerns(self, ask: &Ask, near: &Near) -> bool {
+        match self {
+            Self::NodeName => !ask.node_name.is_empty(),
+            Self::NodeAffinity => {
+                let required = ask.node_required.is_some() || ask.profile.node_required.is_some();
+                required || !ask.node_selector.is_empty()
+            }
+            Self::NodePorts => !ask.takes.ports.is_empty(),
+            Self::VolumeRestrictions
+            | Self::VolumeBinding
+            | Self::VolumeZone
+            | Self::NodeVolumeLimits => !ask.takes.claims.is_empty(),
+            Self::PodTopologySpread => ask.spread.iter().any(|constraint| constraint.hard),
+            Self::InterPodAffinity => !near.is_empty(),
+            Self::DynamicResources => !ask.devices.is_empty(),
+            _ => true,
+        }
+    }
+
     /// Why it refuses the node with this number, if it does.
     fn refusal(self, cycle: &Cycle<'_>, id: usize, node: &NodeState) -> Option<Refusal> {
         match self {
@@ -173,6 +193,8 @@ pub struct Cycle<'a> {
     pub volumes: Demand<'a>,
     /// What its claims of devices demand.
     pub devices: Wanted<'a>,
+    /// Those of its profile that it concerns.
+    filters: Vec<Plugin>,
 }
 
 impl<'a> Cycle<'a> {
@@ -182,7 +204,10 @@ impl<'a> Cycle<'a> {
         let spread = Spread::count(ask, snapshot, true);
         let volumes = snapshot.storage.demand(ask);
         let devices = snapshot.devices.wanted(ask);
-        Self { ask, snapshot, near: Near::count(ask, snapshot), spread, volumes, devices }
+        let near = Near::count(ask, snapshot);
+        let filters =
+            ask.profile.filters.iter().copied().filter(|f| f.concerns(ask, &near)).collect();
+        Self { ask, snapshot, near, spread, volumes, devices, filters }
     }
 
     /// Why the node with this number is refused; `None`: the pod can run there.
@@ -197,8 +222,7 @@ impl<'a> Cycle<'a> {
         id: usize,
         node: &'b NodeState,
     ) -> impl Iterator<Item = Refusal> + 'b {
-        let filters = self.ask.profile.filters.iter();
-        filters.filter_map(move |plugin| plugin.refusal(self, id, node))
+        self.filters.iter().filter_map(move |plugin| plugin.refusal(self, id, node))
     }
 }
 
@@ -262,7 +286,7 @@ fn zone(cycle: &Cycle<'_>, node: &NodeState) -> Option<Refusal> {
 }
 
 fn unschedulable(cycle: &Cycle<'_>, node: &NodeState) -> Option<Refusal> {
-    if node.node.spec.as_ref().and_then(|s| s.unschedulable) != Some(true) {
+    if !node.guarded || node.node.spec.as_ref().and_then(|s| s.unschedulable) != Some(true) {
         return None;
     }
     let taint = Taint {
@@ -339,7 +363,8 @@ fn promised<'a>(
     cycle: &'a Cycle<'_>,
     node: &NodeState,
 ) -> impl Iterator<Item = &'a crate::ask::Takes> {
-    let waiting = cycle.snapshot.nominated.get(node.name()).into_iter().flatten();
+    let nominated = Some(&cycle.snapshot.nominated).filter(|all| !all.is_empty());
+    let waiting = nominated.and_then(|all| all.get(node.name())).into_iter().flatten();
     waiting
         .filter(|(key, pod)| pod.priority >= cycle.ask.priority && **key != cycle.ask.key)
         .map(|(_, pod)| &pod.takes)

@@ -87,6 +87,6 @@ async fn work(
 ) {
     // The watches end with leadership.
     let inner = Context { shutdown: leading.clone(), ..ctx };
-    let cache = news::follow(&client).start(&inner);
+    let cache = news::follow(&client, !configuration.extenders.is_empty()).start(&inner);
     bind::run(client, cache, configuration, live, inner, leading).await;
 }

@@ -107,6 +107,12 @@ impl Near {
         near
     }
 
+    /// Whether no rule has to do with the pod.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.must.is_empty() && self.not.is_empty() && self.shunned.is_empty()
+    }
+
     /// A pod of shape `other` comes to (1) or leaves (-1) a node, as far as the pod of shape `own` is concerned.
     pub fn shift(
         &mut self,

@@ -10,9 +10,11 @@ use client::{Cache, Client, Error, Key, Select};
 use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim, ResourceSlice};
-use k8s_openapi::api::storage::v1::{CSINode, StorageClass, VolumeAttachment};
+use k8s_openapi::api::storage::v1::{
+    CSIDriver, CSINode, CSIStorageCapacity, StorageClass, VolumeAttachment,
+};
 
-use crate::seen::Pod;
+use crate::seen::{NODE, POD, Pod};
 use crate::world::World;
 
 /// Tells the world of an object: its key, what it was and what it is.
@@ -22,10 +24,12 @@ pub type Hear = dyn Fn(&mut dyn FnMut(&mut World, Duration)) + Send + Sync;
 
 macro_rules! kinds {
     ($($kind:ty => $tell:expr;)*) => {
-        /// A cache that follows all of them.
+        /// A cache that follows all of them; `whole_nodes` where extenders are to be shown these.
         #[must_use]
-        pub fn follow(client: &Client) -> CacheBuilder {
+        pub fn follow(client: &Client, whole_nodes: bool) -> CacheBuilder {
             Cache::builder(client.clone())$(.kind::<$kind>(Select::all()))*
+                .kind::<Pod>(Select::many().project(&POD))
+                .kind::<Node>(Select::many().project(if whole_nodes { &[] } else { &NODE }))
         }
 
         /// Tells the world of each change.
@@ -73,6 +77,8 @@ kinds! {
     StorageClass => |world, key, _, new, now| world.class_changed(key, new.map(|n| &**n), now);
     PersistentVolume => |world, key, _, new, now| world.volume_changed(key, new.map(|n| &**n), now);
     PersistentVolumeClaim => |world, key, _, new, now| world.claim_changed(key, new.map(|n| &**n), now);
+    CSIDriver => |world, key, _, new, now| world.driver_changed(key, new.map(|n| &**n), now);
+    CSIStorageCapacity => |world, key, _, new, now| world.room_changed(key, new.map(|n| &**n), now);
     CSINode => |world, key, _, new, now| world.drivers_changed(key, new.map(|n| &**n), now);
     VolumeAttachment => |world, key, _, new, now| world.attachment_changed(key, new.map(|n| &**n), now);
     DeviceClass => |world, key, _, new, now| world.device_class_changed(key, new, now);

@@ -127,6 +127,12 @@ pub fn place_judged(
     verdict: Option<&Verdict>,
 ) -> (Placement, usize) {
     let cycle = Cycle::new(ask, snapshot);
+    // Others have left a node for it.
+    if let (Some(id), None) = (snapshot.number(&ask.nominated), verdict)
+        && snapshot.node(id).is_some_and(|node| cycle.refusal(id, node).is_none())
+    {
+        return (Placement::Node(ask.nominated.clone()), start);
+    }
     let mut sifted = sift(&cycle, start, enough(snapshot.node_count(), ask.profile.enough_percent));
     verdict.into_iter().for_each(|verdict| verdict.apply(&mut sifted, snapshot));
     let best = match sifted.fitting.as_slice() {

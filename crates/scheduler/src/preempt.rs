@@ -95,7 +95,7 @@ pub(crate) fn preempt(cycle: &Cycle<'_>, sifted: &Sifted) -> (Vec<Preemption>, O
 }
 
 /// Whether the pod waits already for others to leave a node, and one of them is still leaving.
-fn waits_for_victims(ask: &Ask, snapshot: &Snapshot) -> bool {
+pub(crate) fn waits_for_victims(ask: &Ask, snapshot: &Snapshot) -> bool {
     let node = snapshot.number(&ask.nominated).and_then(|id| snapshot.node(id));
     node.is_some_and(|node| {
         node.pods.iter().any(|pod| {

@@ -103,6 +103,12 @@ impl Queue {
         self.pods.insert(key.clone(), Waiting { rank, tries, state: State::Ready, group });
     }
 
+    /// Whether a pod waits, or has not been seen on the node that was found for it.
+    #[must_use]
+    pub fn contains(&self, key: &Key) -> bool {
+        self.pods.contains_key(key)
+    }
+
     /// A pod waits no more.
     pub fn remove(&mut self, key: &Key) {
         self.put(key, State::Taken);
@@ -186,13 +192,14 @@ impl Queue {
         self.put(key, State::Backoff(at));
     }
 
-    /// Something changed that these care for: whom they refused is tried again, after its backoff.
+    /// Something changed that these care for: whom they refused is tried again, once its backoff since that is over.
     pub fn changed(&mut self, now: Duration, whom: Plugins) {
         self.meanwhile = self.meanwhile.and(whom);
         let met = self.refused.iter().filter(|(by, _)| by.meets(whom));
         for key in met.flat_map(|(_, keys)| keys).cloned().collect::<Vec<_>>() {
-            let tries = self.pods.get(&key).map_or(0, |w| w.tries);
-            self.put(&key, State::Backoff(now + self.backoff.after(tries)));
+            let Some(waiting) = self.pods.get(&key) else { continue };
+            let refused = waiting.state.due().map_or(now, |anyway| anyway - RETRY_ANYWAY);
+            self.put(&key, State::Backoff(refused + self.backoff.after(waiting.tries)));
         }
     }
 
@@ -247,9 +254,11 @@ mod tests {
         queue.changed(20 * S, Plugins::of(&[Plugin::TaintToleration]));
         assert!(queue.take(25 * S, 10).is_empty());
         queue.changed(25 * S, FIT);
-        assert!(queue.take(25 * S, 10).is_empty());
-        assert_eq!(queue.next_due(), Some(26 * S));
-        assert_eq!(queue.take(26 * S, 10), [key("p")]);
+        assert_eq!(queue.take(25 * S, 10), [key("p")]);
+        queue.refuse(&key("p"), 25 * S, FIT);
+        queue.changed(26 * S, FIT);
+        assert!(queue.take(26 * S, 10).is_empty());
+        assert_eq!(queue.next_due(), Some(27 * S));
     }
 
     #[test]

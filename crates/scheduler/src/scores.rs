@@ -23,7 +23,7 @@ pub struct Scorer {
     pub name: &'static str,
     /// Its weight where no configuration says otherwise.
     pub weight: i64,
-    /// What it gives each of the nodes.
+    /// What it gives each of the nodes; nothing where that would be 0 for all.
     of: fn(&Ask, &Snapshot, &[usize]) -> Vec<i64>,
 }
 
@@ -96,7 +96,7 @@ fn soft_taints(ask: &Ask, snapshot: &Snapshot, nodes: &[usize]) -> Vec<i64> {
 fn preferred(ask: &Ask, snapshot: &Snapshot, nodes: &[usize]) -> Vec<i64> {
     let terms = || ask.node_preferred.iter().chain(&ask.profile.node_preferred);
     if terms().next().is_none() {
-        return vec![0; nodes.len()];
+        return Vec::new();
     }
     share_of_most(each(snapshot, nodes, |node| {
         let fulfilled = terms().filter(|t| term_matches(&t.preference, &node.node));
@@ -106,7 +106,7 @@ fn preferred(ask: &Ask, snapshot: &Snapshot, nodes: &[usize]) -> Vec<i64> {
 
 fn spread(ask: &Ask, snapshot: &Snapshot, nodes: &[usize]) -> Vec<i64> {
     let Some(weighed) = Spread::count(ask, snapshot, false).weigh(snapshot, nodes) else {
-        return vec![0; nodes.len()];
+        return Vec::new();
     };
     let known = || weighed.iter().flatten().copied();
     let (least, most) = (known().min().unwrap_or(0), known().max().unwrap_or(0));
@@ -119,7 +119,7 @@ fn spread(ask: &Ask, snapshot: &Snapshot, nodes: &[usize]) -> Vec<i64> {
 }
 
 fn near(ask: &Ask, snapshot: &Snapshot, nodes: &[usize]) -> Vec<i64> {
-    let Some(sums) = preferences(ask, snapshot) else { return vec![0; nodes.len()] };
+    let Some(sums) = preferences(ask, snapshot) else { return Vec::new() };
     let sum = |id: &usize| sums.iter().filter_map(|s| s.at(snapshot, *id)).sum::<i64>();
     let sums: Vec<i64> = nodes.iter().map(sum).collect();
     let least = sums.iter().copied().min().unwrap_or(0).min(0);
@@ -140,11 +140,13 @@ fn share(ask: &Ask, node: &NodeState, resource: &str) -> (i64, i64) {
 
 /// The same, where containers that ask for nothing take nothing.
 fn exact_share(ask: &Ask, node: &NodeState, resource: &str) -> (i64, i64) {
-    let asked = ask.takes.amounts.of(resource);
-    if asked == 0 && !matches!(resource, "cpu" | "memory" | "ephemeral-storage") {
-        return (0, 0);
+    let (most, taken, asked) = (&node.allocatable, &node.requested, &ask.takes.amounts);
+    match resource {
+        "cpu" => (most.cpu, taken.cpu + asked.cpu),
+        "memory" => (most.memory, taken.memory + asked.memory),
+        _ if asked.of(resource) == 0 && resource != "ephemeral-storage" => (0, 0),
+        _ => (most.of(resource), taken.of(resource) + asked.of(resource)),
     }
-    (node.allocatable.of(resource), node.requested.of(resource) + asked)
 }
 
 /// How much of a node is free, or taken, once the pod is there: as the profile's strategy likes it.
@@ -198,7 +200,7 @@ fn on_line(points: &[(i64, i64)], at: i64) -> i64 {
 fn balanced(ask: &Ask, snapshot: &Snapshot, nodes: &[usize]) -> Vec<i64> {
     let resources = &ask.profile.balanced;
     if resources.iter().all(|name| ask.takes.amounts.of(name) == 0) {
-        return vec![0; nodes.len()];
+        return Vec::new();
     }
     let mut parts: Vec<f64> = Vec::with_capacity(resources.len());
     let mut scores = Vec::with_capacity(nodes.len());
@@ -237,6 +239,9 @@ fn deviation(parts: &[f64]) -> f64 {
 /// gather there.
 fn images(ask: &Ask, snapshot: &Snapshot, nodes: &[usize]) -> Vec<i64> {
     let known: Vec<_> = ask.images.iter().filter_map(|name| snapshot.image(name)).collect();
+    if known.is_empty() {
+        return Vec::new();
+    }
     let all = i64::try_from(snapshot.node_count()).unwrap_or(i64::MAX).max(1);
     let most = IMAGE_BYTES_MAX * i64::try_from(ask.images.len()).unwrap_or(1).max(1);
     let score = |id: &usize| {

@@ -12,6 +12,47 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use serde::{Deserialize, Serialize};
 
+/// The parts of a node that are read.
+pub const NODE: [&str; 5] =
+    ["metadata.labels", "spec.taints", "spec.unschedulable", "status.allocatable", "status.images"];
+
+/// The parts of a pod that a [`Pod`] is read from.
+pub const POD: [&str; 33] = [
+    "metadata.creationTimestamp",
+    "metadata.deletionTimestamp",
+    "metadata.generation",
+    "metadata.labels",
+    "metadata.ownerReferences",
+    "spec.affinity",
+    "spec.containers.image",
+    "spec.containers.ports",
+    "spec.containers.resources",
+    "spec.containers.restartPolicy",
+    "spec.initContainers.image",
+    "spec.initContainers.ports",
+    "spec.initContainers.resources",
+    "spec.initContainers.restartPolicy",
+    "spec.nodeName",
+    "spec.nodeSelector",
+    "spec.overhead",
+    "spec.preemptionPolicy",
+    "spec.priority",
+    "spec.resourceClaims",
+    "spec.resources",
+    "spec.schedulerName",
+    "spec.schedulingGates",
+    "spec.tolerations",
+    "spec.topologySpreadConstraints",
+    "spec.volumes.ephemeral",
+    "spec.volumes.name",
+    "spec.volumes.persistentVolumeClaim",
+    "status.conditions",
+    "status.nominatedNodeName",
+    "status.phase",
+    "status.resourceClaimStatuses",
+    "status.startTime",
+];
+
 /// A pod.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(from = "Read")]

@@ -24,6 +24,8 @@ use crate::volumes::Storage;
 pub struct NodeState {
     /// The object.
     pub node: Arc<Node>,
+    /// Whether it is cordoned or has taints. Few are, and this is known without a look at the object.
+    pub guarded: bool,
     /// What pods may take.
     pub allocatable: Amounts,
     /// How many pods it may have.
@@ -54,6 +56,9 @@ impl NodeState {
     /// Its taints.
     #[must_use]
     pub fn taints(&self) -> &[Taint] {
+        if !self.guarded {
+            return &[];
+        }
         self.node.spec.as_ref().and_then(|s| s.taints.as_deref()).unwrap_or_default()
     }
 
@@ -61,6 +66,8 @@ impl NodeState {
         let allocatable = node.status.as_ref().and_then(|s| s.allocatable.as_ref());
         self.allocatable = Amounts::read(allocatable);
         self.pods_max = usize::try_from(self.allocatable.of("pods")).unwrap_or(0);
+        let spec = node.spec.as_ref();
+        self.guarded = spec.is_some_and(|s| s.taints.is_some() || s.unschedulable == Some(true));
         self.node = node;
     }
 
@@ -185,6 +192,8 @@ pub struct Snapshot {
     nodes: Vec<Option<NodeState>>,
     names: BTreeMap<String, usize>,
     free: Vec<usize>,
+    /// Nodes that are not there, and how many pods are placed on each.
+    awaited: HashMap<String, usize>,
     placed: HashMap<Key, Arc<Placed>>,
     /// The nodes whose pods use a claim, one for each pod.
     users: HashMap<Key, Vec<String>>,
@@ -254,6 +263,7 @@ impl Snapshot {
         self.read_images(id, Some(&node));
         let state = self.nodes[id].get_or_insert_with(|| NodeState {
             node: node.clone(),
+            guarded: false,
             allocatable: Amounts::default(),
             pods_max: 0,
             requested: Amounts::default(),
@@ -262,7 +272,7 @@ impl Snapshot {
             pods: Vec::new(),
         });
         state.read(node);
-        if known.is_none() {
+        if self.awaited.remove(&name).is_some() {
             // Pods may have been heard of before their node.
             let waiting: Vec<_> =
                 self.placed.values().filter(|p| p.node == name).cloned().collect();
@@ -282,7 +292,9 @@ impl Snapshot {
         for class in self.classes.iter_mut().flatten() {
             class.on.remove(&id);
         }
-        self.nodes[id] = None;
+        if let Some(state) = self.nodes[id].take().filter(|state| !state.pods.is_empty()) {
+            self.awaited.insert(name.to_owned(), state.pods.len());
+        }
         self.free.push(id);
     }
 
@@ -385,7 +397,14 @@ impl Snapshot {
     }
 
     fn count(&mut self, placed: &Arc<Placed>, add: bool) {
-        let Some(id) = self.names.get(&placed.node).copied() else { return };
+        let Some(id) = self.names.get(&placed.node).copied() else {
+            let pods = self.awaited.entry(placed.node.clone()).or_default();
+            *pods = if add { *pods + 1 } else { pods.saturating_sub(1) };
+            if *pods == 0 {
+                self.awaited.remove(&placed.node);
+            }
+            return;
+        };
         let (Some(state), Some(class)) = (&mut self.nodes[id], &mut self.classes[placed.class])
         else {
             return;

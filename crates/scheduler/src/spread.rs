@@ -13,7 +13,7 @@ pub struct Counts {
     constraint: Constraint,
     /// How many pods by domain.
     pods: ByDomain,
-    /// By node: whether its pods count.
+    /// By node: whether its pods count. Like `least` only for a hard constraint.
     counts: Vec<bool>,
     /// The fewest pods of a domain that counts.
     least: i64,
@@ -42,30 +42,30 @@ impl Spread {
         let has = |c: &Constraint, id: usize| {
             snapshot.topology(c.topology).of.get(id).is_some_and(Option::is_some)
         };
-        let mut counts = vec![vec![false; snapshot.node_numbers()]; own.len()];
-        for (id, node) in snapshot.nodes() {
-            if !by_default && !own.iter().all(|c| has(c, id)) {
-                continue;
-            }
-            for (constraint, counts) in own.iter().zip(&mut counts) {
-                counts[id] = has(constraint, id)
-                    && (!constraint.honor_affinity || selected(ask, node))
-                    && (!constraint.honor_taints || untolerated(ask, node).is_none());
-            }
-        }
-        let constraints = own.into_iter().zip(counts).map(|(constraint, counts)| {
+        let constraints = own.iter().map(|&constraint| {
+            let counted = |id: usize| {
+                has(constraint, id)
+                    && (by_default || own.iter().all(|c| has(c, id)))
+                    && snapshot.node(id).is_some_and(|node| {
+                        (!constraint.honor_affinity || selected(ask, node))
+                            && (!constraint.honor_taints || untolerated(ask, node).is_none())
+                    })
+            };
             let mut pods = ByDomain::new(constraint.topology, snapshot);
             for class in snapshot.classes() {
                 if constraint.counts(&ask.shape, &class.shape) {
-                    for (node, count) in class.on.iter().filter(|(node, _)| counts[**node]) {
+                    for (node, count) in class.on.iter().filter(|(node, _)| counted(**node)) {
                         pods.add(snapshot, *node, i64::from(*count));
                     }
                 }
             }
             let own = i64::from(constraint.counts(&ask.shape, &ask.shape));
-            let constraint = constraint.clone();
-            let mut counts = Counts { constraint, pods, counts, least: 0, own };
-            counts.find_least(snapshot);
+            let mut counts =
+                Counts { constraint: constraint.clone(), pods, counts: Vec::new(), least: 0, own };
+            if hard {
+                counts.counts = (0..snapshot.node_numbers()).map(counted).collect();
+                counts.find_least(snapshot);
+            }
             counts
         });
         Self { constraints: constraints.collect(), by_default }

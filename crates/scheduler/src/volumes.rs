@@ -4,14 +4,14 @@
 //! volume that is there already), and the pod waits until the claim is bound. All of that is read back from the objects, so
 //! nothing has to be remembered.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use api::quantity::Quantity;
 use api::selector::LabelSelector;
 use client::Key;
 use client::fit::selector_matches;
 use k8s_openapi::api::core::v1::{Node, NodeSelector, PersistentVolume, PersistentVolumeClaim};
-use k8s_openapi::api::storage::v1::StorageClass;
+use k8s_openapi::api::storage::v1::{CSIDriver, CSIStorageCapacity, StorageClass};
 
 use crate::ask::{Ask, selector, selects};
 
@@ -67,12 +67,23 @@ struct Class {
     nodes: Option<NodeSelector>,
 }
 
+/// How large a volume of a class can be made at some nodes (KEP-1472).
+#[derive(Debug)]
+struct Room {
+    class: String,
+    nodes: LabelSelector,
+    bytes: i64,
+}
+
 /// Claims, volumes and classes as last heard of.
 #[derive(Debug, Default)]
 pub struct Storage {
     claims: HashMap<Key, Claim>,
     volumes: BTreeMap<String, Volume>,
     classes: BTreeMap<String, Class>,
+    /// The drivers that tell of their room.
+    telling: HashSet<String>,
+    rooms: HashMap<Key, Room>,
 }
 
 /// What a pod's claims demand of its node.
@@ -196,6 +207,30 @@ impl Storage {
         self.classes.insert(name.to_owned(), read);
     }
 
+    /// A driver is there, has changed, or is gone.
+    pub fn driver_changed(&mut self, name: &str, new: Option<&CSIDriver>) {
+        self.telling.remove(name);
+        self.telling.extend(
+            new.filter(|driver| driver.spec.storage_capacity == Some(true))
+                .map(|_| name.to_owned()),
+        );
+    }
+
+    /// A driver has more or less room somewhere.
+    pub fn room_changed(&mut self, key: &Key, new: Option<&CSIStorageCapacity>) {
+        let room = new.and_then(|told| {
+            let most = told.maximum_volume_size.as_ref().or(told.capacity.as_ref())?;
+            let (class, nodes) =
+                (told.storage_class_name.clone(), selector(Some(told.node_topology.as_ref()?)));
+            Some((
+                key.clone(),
+                Room { class, nodes, bytes: Quantity::parse(&most.0).ok()?.value() },
+            ))
+        });
+        self.rooms.remove(key);
+        self.rooms.extend(room);
+    }
+
     /// What this pod's claims demand.
     #[must_use]
     pub fn demand(&self, ask: &Ask) -> Demand<'_> {
@@ -272,6 +307,15 @@ impl Storage {
             let class = self.classes.get(&claim.class)?;
             if class.provisioner == STATIC || !on(class.nodes.as_ref(), node) {
                 return Some("node(s) didn't find available persistent volumes to bind");
+            }
+            let labels = node.metadata.labels.as_ref().unwrap_or(const { &BTreeMap::new() });
+            let holds = |room: &Room| {
+                room.bytes >= claim.bytes
+                    && room.class == claim.class
+                    && selects(&room.nodes, labels)
+            };
+            if self.telling.contains(&class.provisioner) && !self.rooms.values().any(holds) {
+                return Some("node(s) did not have enough free storage");
             }
         }
         None
@@ -439,5 +483,23 @@ mod tests {
         let (storage, ask) = storage(LATE, &claim, &[zonal]);
         let demand = storage.demand(&ask);
         assert!(demand.zoned(&node("c")) && !demand.zoned(&node("b")));
+    }
+
+    #[test]
+    fn a_volume_is_made_where_its_driver_has_room() {
+        let (mut storage, ask) = storage(LATE, &json!({}), &[]);
+        storage.driver_changed(
+            "x/y",
+            serde_json::from_value(json!({"spec": {"storageCapacity": true}})).ok().as_ref(),
+        );
+        for (name, capacity) in [("a", "1Gi"), ("b", "1023Mi")] {
+            let nodes = json!({"matchLabels": {"kubernetes.io/hostname": name}});
+            let room =
+                json!({"storageClassName": "fast", "nodeTopology": nodes, "capacity": capacity});
+            storage.room_changed(&Key::new("ns", name), serde_json::from_value(room).ok().as_ref());
+        }
+        let fit = ["a", "b", "c"]
+            .map(|name| storage.refusal(&storage.demand(&ask), &node(name)).is_none());
+        assert_eq!(fit, [true, false, false]);
     }
 }

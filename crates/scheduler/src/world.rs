@@ -9,7 +9,9 @@ use client::Key;
 use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim, ResourceSlice};
-use k8s_openapi::api::storage::v1::{CSINode, StorageClass, VolumeAttachment};
+use k8s_openapi::api::storage::v1::{
+    CSIDriver, CSINode, CSIStorageCapacity, StorageClass, VolumeAttachment,
+};
 
 use crate::ask::{self, Ask, GROUP};
 use crate::devices::{Wish, wishes};
@@ -125,10 +127,20 @@ impl World {
     ) {
         match new {
             Some(pod) if self.waits(pod) => {
-                let ask = self.snapshot.ask(pod);
-                self.snapshot.nominate(&ask, nominated(pod));
+                match nominated(pod) {
+                    "" => self.snapshot.settle(key),
+                    node => {
+                        let ask = self.snapshot.ask(pod);
+                        self.snapshot.nominate(&ask, node);
+                    }
+                }
+                if old.is_some_and(|old| !["", nominated(pod)].contains(&nominated(old))) {
+                    // What was kept for it is for others again.
+                    self.queue.changed(now, LEFT);
+                }
+                let devices = wishes(pod);
                 // It waits behind the controller that makes its claims, without a word.
-                if ask.devices.contains(&Wish::Awaited) {
+                if devices.contains(&Wish::Awaited) {
                     self.queue.remove(key);
                     return;
                 }
@@ -136,11 +148,12 @@ impl World {
                 if old.is_none_or(|old| {
                     old.spec != pod.spec
                         || old.metadata.labels != pod.metadata.labels
-                        || wishes(old) != ask.devices
+                        || wishes(old) != devices
                 }) {
                     let created = pod.metadata.creation_timestamp.as_ref();
                     let created_s = created.map_or(0, |t| t.0.as_second());
-                    self.queue.add(key, ask.priority, created_s, group(pod));
+                    let priority = pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
+                    self.queue.add(key, priority, created_s, group(pod));
                 }
             }
             Some(pod) if !node_of(pod).is_empty() && !ended(pod) => {
@@ -151,7 +164,7 @@ impl World {
                     self.snapshot.place(&ask, node_of(pod));
                     self.queue.changed(now, CAME);
                     // Less may be asked for than before.
-                    if old.is_some_and(|old| old.spec != pod.spec) {
+                    if old.is_some_and(|old| !node_of(old).is_empty() && old.spec != pod.spec) {
                         self.queue.changed(now, FIT);
                     }
                 }
@@ -159,7 +172,8 @@ impl World {
             _ => {
                 self.queue.remove(key);
                 self.snapshot.settle(key);
-                let held = self.snapshot.placed(key).is_some();
+                let held = self.snapshot.placed(key).is_some()
+                    || old.is_some_and(|old| !nominated(old).is_empty());
                 self.snapshot.forget(key);
                 if held {
                     self.queue.changed(now, LEFT);
@@ -250,6 +264,18 @@ impl World {
         self.queue.changed(now, VOLUMES);
     }
 
+    /// A driver is there, has changed, or is gone.
+    pub fn driver_changed(&mut self, key: &Key, new: Option<&CSIDriver>, now: Duration) {
+        self.snapshot.storage.driver_changed(&key.name, new);
+        self.queue.changed(now, VOLUMES);
+    }
+
+    /// A driver has more or less room somewhere.
+    pub fn room_changed(&mut self, key: &Key, new: Option<&CSIStorageCapacity>, now: Duration) {
+        self.snapshot.storage.room_changed(key, new);
+        self.queue.changed(now, VOLUMES);
+    }
+
     /// The drivers of a node can do more or less than before.
     pub fn drivers_changed(&mut self, key: &Key, new: Option<&CSINode>, now: Duration) {
         self.snapshot.attachments.node_changed(&key.name, new);
@@ -301,6 +327,15 @@ impl World {
     pub fn take_back(&mut self, ask: &Ask) {
         self.snapshot.forget(&ask.key);
         self.snapshot.devices.give_back(ask);
+    }
+
+    /// Nobody has said that a pod was bound. It may be nevertheless: then it has been seen so, or will be.
+    pub fn not_bound(&mut self, ask: &Ask, now: Duration) {
+        if self.queue.contains(&ask.key) || self.snapshot.placed(&ask.key).is_none() {
+            self.take_back(ask);
+            self.queue.fail(&ask.key, now);
+            self.queue.changed(now, LEFT);
+        }
     }
 
     /// A pod has its devices and waits, with a place kept at `node`, until they are ready for it.

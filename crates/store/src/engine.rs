@@ -43,8 +43,8 @@ pub type Turn = oneshot::Sender<Result<(), Refusal>>;
 /// What the log thread is asked to do.
 #[derive(Debug)]
 pub enum Ask {
-    /// Replicate an operation.
-    Propose(Vec<u8>, Answer),
+    /// Replicate operations, each by itself.
+    Propose(Vec<(Vec<u8>, Answer)>),
     /// Replicate what the leader of a term has decided, if this member still leads in it.
     Lead(u64, Vec<u8>, Answer),
     /// Replicate a change of members; only the leader does.
@@ -136,20 +136,41 @@ impl Engine {
     /// # Errors
     /// When the state refuses it, the caller may not do it, or this member cannot replicate.
     pub async fn propose(&self, by: &By, op: &Op) -> Result<Reply, Refusal> {
-        let data = op.encode_by(by);
-        if data.len() > check::REQUEST_BYTES_MAX {
-            return Err(Error::RequestTooLarge.into());
-        }
-        let _waits = self.figures.waits();
-        let (answer, reply) = oneshot::channel();
-        let done = match self.ask(Ask::Propose(data, answer)) {
-            Ok(()) => reply.await.unwrap_or(Err(Refusal::Stopped)),
-            Err(refusal) => Err(refusal),
+        self.propose_all(by, vec![Ok(op)]).await.pop().unwrap_or(Err(Refusal::Stopped))
+    }
+
+    /// The same for several, which reach the log together; one result for each. What comes refused stays so.
+    pub async fn propose_all(
+        &self,
+        by: &By,
+        ops: Vec<Result<&Op, Refusal>>,
+    ) -> Vec<Result<Reply, Refusal>> {
+        let mut proposals = Vec::with_capacity(ops.len());
+        let offer = |op: Result<&Op, Refusal>| {
+            let data = op?.encode_by(by);
+            if data.len() > check::REQUEST_BYTES_MAX {
+                return Err(Error::RequestTooLarge.into());
+            }
+            let (answer, reply) = oneshot::channel();
+            proposals.push((data, answer));
+            Ok((reply, self.figures.waits()))
         };
-        if matches!(&done, Err(refusal) if !refusal.is_answer()) {
-            self.figures.failed.inc();
+        let offered: Vec<Result<_, Refusal>> = ops.into_iter().map(offer).collect();
+        let unanswered = self.ask(Ask::Propose(proposals)).err().unwrap_or(Refusal::Stopped);
+        let mut all = Vec::with_capacity(offered.len());
+        // The last one first: it is answered last, so that this task is woken once.
+        for offered in offered.into_iter().rev() {
+            let done = match offered {
+                Ok((reply, _waits)) => reply.await.unwrap_or(Err(unanswered)),
+                Err(refusal) => Err(refusal),
+            };
+            if matches!(&done, Err(refusal) if !refusal.is_answer()) {
+                self.figures.failed.inc();
+            }
+            all.push(done);
         }
-        done
+        all.reverse();
+        all
     }
 
     /// Replicates a change of members, if this member leads.
@@ -187,12 +208,21 @@ impl Engine {
         })
     }
 
-    /// Replicates an operation that makes the state larger, if the quota and the disk allow it. When they no longer do, this member
-    /// raises its alarm, and when they do again it takes it back: in a cluster of one process nobody else could.
+    /// Replicates an operation that makes the state larger, if there is room.
     ///
     /// # Errors
-    /// As [`Engine::propose`], and when the quota is used up.
+    /// As [`Engine::room`] and [`Engine::propose`].
     pub async fn propose_growth(&self, by: &By, op: &Op) -> Result<Reply, Refusal> {
+        self.room().await?;
+        self.propose(by, op).await
+    }
+
+    /// Whether the quota and the disk let the state grow. When they no longer do, this member raises its alarm, and when they do
+    /// again it takes it back: in a cluster of one process nobody else could.
+    ///
+    /// # Errors
+    /// When they do not, or the alarm cannot be replicated.
+    pub async fn room(&self) -> Result<(), Refusal> {
         let own = self.identity.member;
         let (bytes, mine, others) = {
             let applied = self.applied.read();
@@ -209,7 +239,7 @@ impl Engine {
         if full || others {
             return Err(Error::NoSpace.into());
         }
-        self.propose(by, op).await
+        Ok(())
     }
 
     /// Raises the alarm that a member has no space, or takes it back.

@@ -1,4 +1,4 @@
-//! The etcd v3 services over gRPC, and one of ours: each turns requests into operations and reads of the engine.
+//! The etcd v3 services over gRPC, and two of ours: each turns requests into operations and reads of the engine.
 
 mod auth;
 mod calls;
@@ -31,6 +31,7 @@ use wire::etcdserverpb::kv_server::KvServer;
 use wire::etcdserverpb::lease_server::LeaseServer;
 use wire::etcdserverpb::maintenance_server::MaintenanceServer;
 use wire::etcdserverpb::watch_server::WatchServer;
+use wire::store::batches_server::BatchesServer;
 use wire::store::members_server::MembersServer;
 
 use calls::Calls;
@@ -147,6 +148,7 @@ pub(crate) async fn routes(services: &Services) -> anyhow::Result<Routes> {
     let kv = KvServer::new(services.clone())
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(usize::MAX);
+    let batch = BatchesServer::new(services.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let watch = WatchServer::new(services.clone()).max_encoding_message_size(usize::MAX);
     let maintenance = MaintenanceServer::new(services.clone());
     let asked = services.clone();
@@ -155,6 +157,7 @@ pub(crate) async fn routes(services: &Services) -> anyhow::Result<Routes> {
         .add_service(LeaseServer::with_interceptor(services.clone(), votes.clone()))
         .add_service(ClusterServer::with_interceptor(services.clone(), votes.clone()))
         .add_service(MembersServer::with_interceptor(services.clone(), votes.clone()))
+        .add_service(batch)
         .add_service(maintenance)
         .add_service(AuthServer::with_interceptor(services.clone(), votes))
         .add_service(health_service)

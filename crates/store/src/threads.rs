@@ -81,30 +81,34 @@ struct Desk {
 }
 
 impl Desk {
+    /// Adds what is asked to `inputs`; returns the bytes of what clients propose by it.
     fn take_in(&mut self, ask: Ask, inputs: &mut Vec<Input>) -> usize {
-        let ticket = self.next;
-        self.next = self.next.wrapping_add(1);
-        let (waiter, input, bytes) = match ask {
-            Ask::Propose(data, answer) => {
-                let bytes = data.len();
-                (Waiter::Answer(answer), Input::Propose(ticket, data), bytes)
+        let mut bytes = 0;
+        match ask {
+            Ask::Propose(proposals) => {
+                for (data, answer) in proposals {
+                    bytes += data.len();
+                    inputs.push(Input::Propose(self.ticket(Waiter::Answer(answer)), data));
+                }
             }
             Ask::Lead(term, data, answer) => {
-                (Waiter::Answer(answer), Input::Lead(ticket, term, data), 0)
+                inputs.push(Input::Lead(self.ticket(Waiter::Answer(answer)), term, data));
             }
             Ask::Change(change, answer) => {
-                (Waiter::Answer(answer), Input::Change(ticket, change), 0)
+                inputs.push(Input::Change(self.ticket(Waiter::Answer(answer)), change));
             }
-            Ask::Read(turn) => (Waiter::Turn(turn), Input::Read(ticket), 0),
-            Ask::Tell(input) => {
-                inputs.push(input);
-                return 0;
-            }
-            Ask::Stop => return 0,
-        };
-        self.waiters.insert(ticket, waiter);
-        inputs.push(input);
+            Ask::Read(turn) => inputs.push(Input::Read(self.ticket(Waiter::Turn(turn)))),
+            Ask::Tell(input) => inputs.push(input),
+            Ask::Stop => {}
+        }
         bytes
+    }
+
+    fn ticket(&mut self, waiter: Waiter) -> u64 {
+        let ticket = self.next;
+        self.next = self.next.wrapping_add(1);
+        self.waiters.insert(ticket, waiter);
+        ticket
     }
 
     fn answer(&mut self, ticket: u64) -> Option<Answer> {

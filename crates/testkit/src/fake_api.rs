@@ -295,13 +295,13 @@ fn object(value: &Value) -> pb::Object {
     }
 }
 
-/// Selectors of the forms `a=b`, `a!=b` and `a`, joined by commas.
+/// Selectors of the forms `a=b`, `a!=b`, `a` and `!a`, joined by commas.
 fn selected(value: &Value, labels: &str, fields: &str) -> bool {
     let holds = |term: &str, of: &dyn Fn(&str) -> Option<String>| match term.split_once("!=") {
         Some((name, want)) => of(name).as_deref() != Some(want),
         None => match term.split_once('=') {
             Some((name, want)) => of(name).unwrap_or_default() == want.trim_start_matches('='),
-            None => of(term).is_some(),
+            None => of(term.trim_start_matches('!')).is_some() != term.starts_with('!'),
         },
     };
     let label = |name: &str| value["metadata"]["labels"][name].as_str().map(str::to_owned);

@@ -39,9 +39,16 @@ pub mod dra {
     tonic::include_proto!("k8s.io.kubelet.pkg.apis.dra.v1");
 }
 
-/// What the store's members say to each other (`proto/store`).
-pub mod store {
-    tonic::include_proto!("ironclad.store.v1");
+/// What the store's members say to each other, and what it serves beyond etcd's API (`proto/store`).
+pub use ironclad::store::v1 as store;
+
+// As deep as its package's name, by which it finds etcd's messages.
+mod ironclad {
+    pub mod store {
+        pub mod v1 {
+            tonic::include_proto!("ironclad.store.v1");
+        }
+    }
 }
 
 /// How plugins make themselves known to a node (`proto/kubelet`).

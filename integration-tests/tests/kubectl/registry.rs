@@ -35,7 +35,7 @@ pub(crate) fn serve(path: &Path, user: &str, password: &str) -> anyhow::Result<S
 fn answer(mut stream: &TcpStream, archive: &Archive, wanted: &str) -> anyhow::Result<()> {
     let mut lines = BufReader::new(stream).lines();
     let first = lines.next().context("no request")??;
-    let mut words = first.split(' ');
+    let mut words = first.split([' ', '?']);
     let (verb, path) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
     let mut known = false;
     for line in lines {

@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-use regex::{Regex, RegexBuilder};
+use regex::Regex;
 use semver::Version;
 
 use super::eval::{Steps, no_overload};
@@ -69,7 +69,6 @@ const FUNCTIONS: &[(&str, bool, usize, usize)] = &[
 
 /// What reading a pattern costs, in characters, and how many bytes it may take.
 const PATTERN_COST: usize = 10_000;
-const PATTERN_BYTES_MAX: usize = 1 << 18;
 /// What asking who may do something costs: a few questions are enough for one expression.
 const CHECK_COST: usize = 200_000;
 
@@ -150,8 +149,8 @@ fn order(a: &Val, b: &Val) -> Result<Ordering> {
     a.order(b).map_or_else(no_overload, Ok)
 }
 
-fn pattern(text: &str) -> Result<Regex> {
-    let pattern = RegexBuilder::new(text).size_limit(PATTERN_BYTES_MAX).build();
+fn pattern(text: &str) -> Result<std::rc::Rc<Regex>> {
+    let pattern = crate::pattern::compile(text);
     pattern.map_err(|error| Error(format!("error parsing regexp: {error}")))
 }
 

@@ -42,7 +42,7 @@ impl<'t> Conformer<'t> {
             }
             let Some(field) = ty.next_field(key, &mut last) else {
                 if !ty.preserve_unknown {
-                    self.strict.push(Complaint { duplicate: false, path: key.to_owned() });
+                    Complaint::add(&mut self.strict, false, key);
                 }
                 return ty.preserve_unknown;
             };

@@ -2,11 +2,13 @@
 //!
 //! A wrong type ends the reading; an unknown or repeated field is pruned (the last one wins) and reported.
 
+use std::collections::BTreeSet;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use compact_str::CompactString;
 
-use super::text::value_end;
+use super::text::{plain_end, value_end};
 use super::{DEPTH_MAX, DecodeError, Decoded};
 use crate::error::{ApiError, Result};
 use crate::object::{Map, Value, before};
@@ -59,7 +61,18 @@ pub(super) struct Complaint {
     pub(super) path: String,
 }
 
+/// Of more complaints about one body nobody is told, and of longer names only the beginning: each repeats its whole path.
+pub(crate) const COMPLAINTS_MAX: usize = 100;
+const NAME_CHARS_MAX: usize = 512;
+
 impl Complaint {
+    /// Adds one about the member `key`, if there is room.
+    pub(super) fn add(list: &mut Vec<Self>, duplicate: bool, key: &str) {
+        if list.len() < COMPLAINTS_MAX {
+            list.push(Self { duplicate, path: key.to_owned() });
+        }
+    }
+
     pub(super) fn render(self) -> String {
         let what = if self.duplicate { "duplicate" } else { "unknown" };
         format!("{what} field \"{}\"", self.path)
@@ -70,7 +83,7 @@ impl Complaint {
 pub(super) fn prefix(list: &mut [Complaint], from: usize, head: &str) {
     for c in &mut list[from..] {
         let dot = if c.path.starts_with('[') { "" } else { "." };
-        c.path = format!("{head}{dot}{}", c.path);
+        c.path = format!("{head:.NAME_CHARS_MAX$}{dot}{}", c.path);
     }
 }
 
@@ -95,7 +108,8 @@ impl<'a> Parser<'a> {
     fn new(bytes: &'a [u8]) -> std::result::Result<Self, DecodeError> {
         let text = std::str::from_utf8(bytes)
             .map_err(|_| DecodeError::Syntax("invalid UTF-8 in body".to_owned()))?;
-        let (strict, path, members) = (Vec::new(), Vec::new(), Vec::new());
+        let (strict, path, members) =
+            (Vec::new(), Vec::new(), Vec::with_capacity((bytes.len() / 16).min(32)));
         let mut p = Self { text, at: 0, depth: 0, strict, path, members };
         p.space();
         Ok(p)
@@ -238,7 +252,7 @@ impl<'a> Parser<'a> {
         if self.closed(b'}') {
             return Ok(Value::object());
         }
-        let (first, mut sorted) = (self.members.len(), true);
+        let (first, mut sorted, mut names) = (self.members.len(), true, BTreeSet::new());
         loop {
             let from = self.at + 1;
             let key = self.key()?;
@@ -246,10 +260,8 @@ impl<'a> Parser<'a> {
             if let Some(value) = member(self, &key, written)? {
                 let own = &self.members[first..];
                 sorted = sorted && own.last().is_none_or(|(last, _)| before(last, &key));
-                let repeated = (!sorted).then(|| own.iter().position(|(k, _)| *k == key)).flatten();
-                if let Some(at) = repeated {
-                    self.strict.push(Complaint { duplicate: true, path: key.to_string() });
-                    self.members.remove(first + at);
+                if !sorted && repeats(own, &mut names, &key) {
+                    Complaint::add(&mut self.strict, true, &key);
                 }
                 self.members.push((key, value));
             }
@@ -304,7 +316,7 @@ impl<'a> Parser<'a> {
                 None => {
                     p.any()?;
                     p.strict.truncate(from);
-                    p.strict.push(Complaint { duplicate: false, path: key.to_string() });
+                    Complaint::add(&mut p.strict, false, key);
                     return Ok(None);
                 }
             };
@@ -396,8 +408,7 @@ impl<'a> Parser<'a> {
     fn string(&mut self) -> Parse<CompactString> {
         let start = self.at + 1;
         let rest = &self.text[start..];
-        let stop = rest.bytes().position(|b| b < 0x20 || b == b'"' || b == b'\\');
-        let stop = stop.unwrap_or(rest.len());
+        let stop = plain_end(rest.as_bytes());
         self.at = start + stop;
         match self.peek() {
             Some(b'"') => {
@@ -476,6 +487,22 @@ impl<'a> Parser<'a> {
         }
         Err(self.unexpected("in \\u hexadecimal character escape"))
     }
+}
+
+/// Whether `key` is among the members before it. `names` is kept for objects with many, which would take minutes otherwise.
+fn repeats(
+    before: &[(CompactString, Value)],
+    names: &mut BTreeSet<CompactString>,
+    key: &CompactString,
+) -> bool {
+    const SCANNED_MAX: usize = 32;
+    if before.len() <= SCANNED_MAX {
+        return before.iter().any(|(name, _)| name == key);
+    }
+    if names.is_empty() {
+        names.extend(before.iter().map(|(name, _)| name.clone()));
+    }
+    !names.insert(key.clone())
 }
 
 pub(super) fn is_metadata(key: &str) -> bool {
@@ -721,5 +748,13 @@ mod tests {
         fn reads_what_it_writes(v in crate::object::arbitrary()) {
             prop_assert_eq!(parse(&v.to_bytes()).unwrap(), v);
         }
+    }
+
+    #[test]
+    fn a_repeated_member_is_found_among_very_many_that_are_not_sorted() {
+        let members: String = (0..200_000).rev().map(|n| format!("\"{n}\":0,")).collect();
+        let read = parse_strict(format!("{{{members}\"199999\":1,\"7\":2}}").as_bytes()).unwrap();
+        assert_eq!(read.strict, ["duplicate field \"199999\"", "duplicate field \"7\""]);
+        assert_eq!((read.value.members().count(), &read.value["7"]), (200_000, &Value::Int(2)));
     }
 }

@@ -330,6 +330,7 @@ fn decode_into(
         return Err(broken("message is nested too deep"));
     }
     let at = prefix.len();
+    let mut maps = Maps::new();
     for part in Parts(raw) {
         let (number, wire) = part?;
         let below = |f: &&Field| {
@@ -343,12 +344,24 @@ fn decode_into(
             prefix.pop();
             continue;
         }
-        store(out, field, wire, depth)?;
+        store(out, &mut maps, field, wire, depth)?;
+    }
+    for (name, entries) in maps {
+        out.insert(name, Value::Object(Map::from_unsorted(entries)));
     }
     Ok(())
 }
 
-fn store(out: &mut Map, field: &Field, wire: Wire<'_>, depth: usize) -> Result<()> {
+/// The entries of a message's maps as they come, by field: they are sorted once, in whatever order they were sent.
+type Maps<'a> = std::collections::BTreeMap<&'a str, Vec<(CompactString, Value)>>;
+
+fn store<'a>(
+    out: &mut Map,
+    maps: &mut Maps<'a>,
+    field: &'a Field,
+    wire: Wire<'_>,
+    depth: usize,
+) -> Result<()> {
     match &field.shape {
         Shape::List(item) => {
             let list = out.entry(&field.name);
@@ -381,7 +394,7 @@ fn store(out: &mut Map, field: &Field, wire: Wire<'_>, depth: usize) -> Result<(
                 Some(v) => v,
                 None => map_value(Wire::Bytes(&[]), item, depth)?,
             };
-            out.entry(&field.name).make_object().insert(key, v);
+            maps.entry(&field.name).or_default().push((key, v));
         }
         shape => {
             let v = value(wire, shape, depth)?;

@@ -69,6 +69,20 @@ pub fn string_end(text: &[u8], start: usize) -> Option<usize> {
     }
 }
 
+/// How many bytes of a string stand for themselves: up to a quote, a backslash or a control character.
+pub(super) fn plain_end(text: &[u8]) -> usize {
+    let (words, rest) = text.as_chunks();
+    for (at, word) in words.iter().enumerate() {
+        let word = u64::from_le_bytes(*word);
+        let found =
+            zeros(word ^ every(b'"')) | zeros(word ^ every(b'\\')) | zeros(word & every(0xE0));
+        if found != 0 {
+            return 8 * at + found.trailing_zeros() as usize / 8;
+        }
+    }
+    8 * words.len() + rest.iter().take_while(|b| !matches!(b, ..0x20 | b'"' | b'\\')).count()
+}
+
 const fn every(byte: u8) -> u64 {
     u64::from_le_bytes([byte; 8])
 }

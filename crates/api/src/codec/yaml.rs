@@ -5,13 +5,10 @@ use std::fmt::Write as _;
 
 use saphyr_parser::{Event, Parser, ScalarStyle, Span};
 
-use super::{DEPTH_MAX, DecodeError, Decoded, json};
+use super::{Copies, DEPTH_MAX, DecodeError, Decoded, json};
 use crate::error::{ApiError, Result};
-use crate::object::{Map, Value};
+use crate::object::Value;
 use crate::schema::Type;
-
-/// The most values one document may have, those behind aliases counted each time.
-const NODES_MAX: usize = 1_000_000;
 
 /// Parses one YAML document (JSON is YAML too); duplicate keys come back as strict complaints.
 pub fn parse(bytes: &[u8]) -> Result<Decoded> {
@@ -37,7 +34,7 @@ fn read(bytes: &[u8]) -> std::result::Result<Decoded, DecodeError> {
     let mut reader = Reader {
         events: Parser::new_from_str(text),
         anchors: BTreeMap::new(),
-        nodes: 0,
+        copies: Copies::new(),
         repeated: Vec::new(),
     };
     let value = reader.document()?;
@@ -50,8 +47,8 @@ fn read(bytes: &[u8]) -> std::result::Result<Decoded, DecodeError> {
 
 struct Reader<'a> {
     events: Parser<'a, saphyr_parser::StrInput<'a>>,
-    anchors: BTreeMap<usize, (Value, usize)>,
-    nodes: usize,
+    anchors: BTreeMap<usize, Value>,
+    copies: Copies,
     repeated: Vec<String>,
 }
 
@@ -80,20 +77,10 @@ impl<'a> Reader<'a> {
         }
     }
 
-    fn count(&mut self, n: usize) -> Read<()> {
-        self.nodes += n;
-        if self.nodes > NODES_MAX {
-            return Err(syntax("document contains excessive aliasing"));
-        }
-        Ok(())
-    }
-
     fn node(&mut self, (event, _): (Event<'a>, Span), depth: usize) -> Read<Value> {
-        if depth > DEPTH_MAX {
+        if depth >= DEPTH_MAX {
             return Err(syntax("exceeded max depth"));
         }
-        let before = self.nodes;
-        self.count(1)?;
         let (value, anchor) = match event {
             Event::Scalar(text, style, anchor, tag) => {
                 let tagged =
@@ -104,18 +91,14 @@ impl<'a> Reader<'a> {
             Event::SequenceStart(anchor, _) => (self.sequence(depth)?, anchor),
             Event::MappingStart(anchor, _) => (self.mapping(depth)?, anchor),
             Event::Alias(id) => {
-                let (value, size) = self
-                    .anchors
-                    .get(&id)
-                    .cloned()
-                    .ok_or_else(|| syntax("unknown anchor referenced"))?;
-                self.count(size)?;
-                return Ok(value);
+                let value =
+                    self.anchors.get(&id).ok_or_else(|| syntax("unknown anchor referenced"))?;
+                return copy(&mut self.copies, value, depth);
             }
             _ => return Err(syntax("unexpected content")),
         };
         if anchor > 0 {
-            self.anchors.insert(anchor, (value.clone(), self.nodes - before));
+            self.anchors.insert(anchor, copy(&mut self.copies, &value, depth)?);
         }
         Ok(value)
     }
@@ -131,7 +114,7 @@ impl<'a> Reader<'a> {
     }
 
     fn mapping(&mut self, depth: usize) -> Read<Value> {
-        let mut out = Map::new();
+        let mut out = BTreeMap::new();
         let mut merged: Vec<Value> = Vec::new();
         loop {
             let (key, line) = match self.next()? {
@@ -163,14 +146,17 @@ impl<'a> Reader<'a> {
         for m in merged {
             if let Value::Object(m) = m {
                 for (k, v) in m {
-                    if !out.contains_key(&k) {
-                        out.insert(k, v);
-                    }
+                    out.entry(k.into()).or_insert(v);
                 }
             }
         }
-        Ok(Value::Object(out))
+        Ok(Value::Object(out.into_iter().collect()))
     }
+}
+
+fn copy(copies: &mut Copies, value: &Value, depth: usize) -> Read<Value> {
+    let copy = copies.allow(value, depth).then(|| value.clone());
+    copy.ok_or_else(|| syntax("document contains excessive aliasing"))
 }
 
 fn key_text(key: &Value) -> Read<String> {
@@ -255,7 +241,7 @@ pub fn encode(value: &Value) -> Vec<u8> {
     out.into_bytes()
 }
 
-fn write_map(map: &Map, indent: usize, out: &mut String) {
+fn write_map(map: &crate::Map, indent: usize, out: &mut String) {
     for (i, (key, value)) in map.iter().enumerate() {
         if i > 0 {
             let _ = write!(out, "{:indent$}", "");
@@ -408,6 +394,16 @@ mod tests {
             let got = parse(&text);
             prop_assert!(got.is_ok(), "{}", String::from_utf8_lossy(&text));
             prop_assert_eq!(got.unwrap().value, v, "{}", String::from_utf8_lossy(&text));
+        }
+    }
+
+    #[test]
+    fn aliases_make_a_document_neither_huge_nor_deep() {
+        let long = format!("a: &a {}\nb: [{}]", "x".repeat(1 << 20), "*a,".repeat(100));
+        let (open, close) = ("[".repeat(100), "]".repeat(100));
+        let deep = format!("a: &a {open}{close}\nb: &b {open}*a{close}\nc: {open}*b{close}");
+        for text in [long, deep] {
+            assert!(parse(text.as_bytes()).is_err_and(|e| e.message().contains("aliasing")));
         }
     }
 }

@@ -70,7 +70,11 @@ impl<V> Map<V> {
     }
 
     fn find(&self, key: &str) -> Result<usize, usize> {
-        self.entries.binary_search_by(|(k, _)| k.as_str().cmp(key))
+        // Most differ in their first byte, which takes no call to see.
+        let first = key.as_bytes().first();
+        self.entries.binary_search_by(|(k, _)| {
+            k.as_bytes().first().cmp(&first).then_with(|| k.as_str().cmp(key))
+        })
     }
 
     /// Where `key` is. Few members are looked through: most keys differ in length already, which is cheaper to see than

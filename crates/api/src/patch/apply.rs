@@ -3,9 +3,11 @@
 //! Upstream's order is kept: a write is tracked when the object has its defaults and before admission and strategy
 //! change it further, so nobody owns what the server itself adds.
 
+use std::borrow::Cow;
+
 use super::fields::{Set, covers, disjoint};
-use super::first;
 use super::typed::{self, Comparison, Kind};
+use super::{first, last_applied, versions};
 use crate::catalog::Resource;
 use crate::error::{ApiError, ApplyConflict, Result};
 use crate::object::Value;
@@ -55,7 +57,8 @@ impl Owner {
     fn is(&self, other: &Owner) -> bool {
         self.manager == other.manager
             && self.applied == other.applied
-            && self.api_version == other.api_version
+            // Who applies stays the same in whatever version it does.
+            && (self.applied || self.api_version == other.api_version)
             && self.subresource == other.subresource
     }
 
@@ -126,24 +129,18 @@ fn pack(v: &mut Value) {
 
 fn write_owners(v: &mut Value, mut owners: Vec<Owner>) {
     owners.retain(|o| !o.set.is_empty());
-    owners.sort_by(|a, b| {
-        let key = |o: &Owner| {
-            (
-                !o.applied,
-                o.time.clone(),
-                o.manager.clone(),
-                o.api_version.clone(),
-                o.subresource.clone(),
-            )
-        };
-        key(a).cmp(&key(b))
-    });
     let entries = owners.into_iter().map(|o| {
         let fields = o.set.to_value();
         o.entry(fields)
     });
-    let entries: Vec<Value> = entries.collect();
-    crate::meta::set(v, "managedFields", entries);
+    crate::meta::set(v, "managedFields", in_order(entries.collect()));
+}
+
+/// Entries as a record: those who apply first, then the oldest.
+fn in_order(mut entries: Vec<Value>) -> Value {
+    const BY: [&str; 5] = ["operation", "time", "manager", "apiVersion", "subresource"];
+    entries.sort_by(|a, b| BY.map(|name| a[name].text()).cmp(&BY.map(|name| b[name].text())));
+    entries.into()
 }
 
 /// Metadata that nobody owns.
@@ -238,29 +235,66 @@ fn changes(old: &Value, new: &Value, resource: &Resource, subresource: &str) -> 
     (taken, removed)
 }
 
-/// Takes `taken` and `removed` from all owners but `me`.
-fn settle(owners: &mut Vec<Owner>, me: &Owner, taken: &Set, removed: &Set) {
-    for o in owners.iter_mut().filter(|o| !o.is(me)) {
-        o.set.subtract(taken);
-        o.set.subtract(removed);
-    }
-    owners.retain(|o| !o.set.is_empty());
+/// A write: from what to what, through which subresource, and its [`changes`].
+struct Written<'a> {
+    old: &'a Value,
+    new: &'a Value,
+    resource: &'a Resource,
+    subresource: &'a str,
+    changes: (Set, Set),
 }
 
-/// The record after a writer changed only what it owns already and nobody else does, as most writes do: there is a later
-/// time, and nothing to be counted. None where it is not so.
-fn renewed(
-    old: &Value,
-    new: &Value,
-    taken: &Set,
-    removed: &Set,
-    resource: &Resource,
-    writer: Writer<'_>,
-) -> Option<Value> {
+impl<'a> Written<'a> {
+    fn new(old: &'a Value, new: &'a Value, resource: &'a Resource, subresource: &'a str) -> Self {
+        Self { old, new, resource, subresource, changes: changes(old, new, resource, subresource) }
+    }
+
+    /// The changes as an owner would name them.
+    fn to(&self, owner: &Owner) -> Cow<'_, (Set, Set)> {
+        let Some(row) = versions::other(self.resource, &owner.api_version) else {
+            return Cow::Borrowed(&self.changes);
+        };
+        let [old, new] = [self.old, self.new].map(|object| self.resource.convert(object, row));
+        Cow::Owned(changes(&old, &new, row, self.subresource))
+    }
+
+    /// Takes what was changed from all owners but `me`.
+    fn settle(&self, owners: &mut Vec<Owner>, me: &Owner) {
+        for owner in owners.iter_mut().filter(|owner| !owner.is(me)) {
+            let (taken, removed) = &*self.to(owner);
+            owner.set.subtract(taken);
+            owner.set.subtract(removed);
+        }
+        owners.retain(|owner| !owner.set.is_empty());
+    }
+
+    /// Refuses the write if it takes from owners anything that is not `free`.
+    fn refuse_conflicts(&self, owners: &[Owner], free: &Set) -> Result<()> {
+        let mut list = Vec::new();
+        for owner in owners {
+            let mut both = owner.set.intersection(&self.to(owner).0);
+            both.subtract(free);
+            list.extend(
+                both.render()
+                    .into_iter()
+                    .map(|field| ApplyConflict { manager: owner.display(), field }),
+            );
+        }
+        if list.is_empty() { Ok(()) } else { Err(ApiError::ApplyConflicts(list)) }
+    }
+}
+
+/// The record after a writer changed nothing of what others own, as most writes do: theirs stay text. None where it is not so.
+fn renewed(written: &Written<'_>, writer: Writer<'_>) -> Option<Value> {
+    let Written { old, new, resource, changes: (taken, removed), .. } = written;
     let record = &old["metadata"]["managedFields"];
     let sent = &new["metadata"]["managedFields"];
     let kept = sent.items().is_empty() || sent == record;
-    if !kept || taken.is_empty() || !removed.is_empty() || !owners_valid(old) {
+    if !kept
+        || taken.is_empty()
+        || !(1..UPDATE_MANAGERS_MAX).contains(&record.items().len())
+        || !owners_valid(old)
+    {
         return None;
     }
     let version = resource.api_version();
@@ -271,26 +305,22 @@ fn renewed(
             && e["apiVersion"].text() == version
     };
     let (own, others): (Vec<&Value>, Vec<&Value>) = record.items().iter().partition(|e| mine(e));
-    let [own] = own.as_slice() else { return None };
-    let apart = others.iter().all(|e| {
-        e["fieldsV1"].as_unread().is_some_and(|fields| fields != "{}" && disjoint(fields, taken))
-    });
-    let fields = own["fieldsV1"].as_unread()?;
-    if !apart || !covers(fields, taken) || record.items().len() > UPDATE_MANAGERS_MAX {
+    let apart = |e: &&Value| {
+        let apart = |fields| fields != "{}" && disjoint(fields, taken) && disjoint(fields, removed);
+        e["apiVersion"].text() == version && e["fieldsV1"].as_unread().is_some_and(apart)
+    };
+    if own.len() > 1 || !others.iter().all(apart) {
         return None;
     }
-    let mut record = record.clone();
-    let own = record.items_mut().iter_mut().find(|e| mine(e))?;
-    own.set("time", time::format(writer.now));
-    record.as_array_mut()?.sort_by(|a, b| {
-        let key = |e: &Value| {
-            let text = |name: &str| e[name].text().to_owned();
-            let rest = ["time", "manager", "apiVersion", "subresource"].map(text);
-            (e["operation"].text() != "Apply", rest)
-        };
-        key(a).cmp(&key(b))
-    });
-    Some(record)
+    let mut fields = own.first().map(|own| own["fieldsV1"].clone()).unwrap_or_default();
+    if !removed.is_empty() || !fields.as_unread().is_some_and(|fields| covers(fields, taken)) {
+        let mut set = Set::from_value(&fields);
+        set.subtract(removed);
+        set.union(taken.clone());
+        fields = set.to_value();
+    }
+    let own = Owner::new(writer, resource, false).entry(fields);
+    Some(in_order(others.into_iter().cloned().chain([own]).collect()))
 }
 
 fn update(
@@ -300,18 +330,13 @@ fn update(
     resource: &Resource,
     writer: Writer<'_>,
 ) {
-    let changes = changes(old, new, resource, writer.subresource);
-    update_by(owners, changes, resource, writer);
+    update_by(owners, Written::new(old, new, resource, writer.subresource), writer);
 }
 
-fn update_by(
-    owners: &mut Vec<Owner>,
-    (taken, removed): (Set, Set),
-    resource: &Resource,
-    writer: Writer<'_>,
-) {
-    let mut me = Owner::new(writer, resource, false);
-    settle(owners, &me, &taken, &removed);
+fn update_by(owners: &mut Vec<Owner>, written: Written<'_>, writer: Writer<'_>) {
+    let mut me = Owner::new(writer, written.resource, false);
+    written.settle(owners, &me);
+    let (taken, removed) = written.changes;
     match owners.iter_mut().find(|o| o.is(&me)) {
         Some(mine) => {
             mine.set.subtract(&removed);
@@ -331,26 +356,30 @@ fn update_by(
 
 /// The oldest update owners of each version become one when there are too many.
 fn cap(owners: &mut Vec<Owner>) {
-    loop {
-        let mut updates: Vec<usize> = (0..owners.len()).filter(|i| !owners[*i].applied).collect();
-        if updates.len() <= UPDATE_MANAGERS_MAX {
-            return;
-        }
-        updates.sort_by(|a, b| owners[*a].time.cmp(&owners[*b].time));
-        let Some(oldest) = updates.into_iter().find(|i| owners[*i].manager != ANCIENT) else {
-            return;
-        };
-        let mut old = owners.remove(oldest);
-        ANCIENT.clone_into(&mut old.manager);
-        old.subresource.clear();
-        match owners.iter_mut().find(|o| o.is(&old)) {
-            Some(ancient) => {
-                ancient.set.union(old.set);
-                ancient.time = old.time;
-            }
-            None => owners.push(old),
+    let mut updates = owners.iter().filter(|owner| !owner.applied).count();
+    if updates <= UPDATE_MANAGERS_MAX {
+        return;
+    }
+    let mut named: Vec<Owner> =
+        owners.extract_if(.., |o| !o.applied && o.manager != ANCIENT).collect();
+    let ancient = owners.extract_if(.., |owner| !owner.applied);
+    let mut ancient: std::collections::BTreeMap<_, _> =
+        ancient.map(|o| (o.api_version.clone(), o)).collect();
+    named.sort_by(|a, b| a.time.cmp(&b.time));
+    for mut old in named {
+        if updates <= UPDATE_MANAGERS_MAX {
+            owners.push(old);
+        } else if let Some(all) = ancient.get_mut(&old.api_version) {
+            all.set.union(old.set);
+            all.time = old.time;
+            updates -= 1;
+        } else {
+            ANCIENT.clone_into(&mut old.manager);
+            old.subresource.clear();
+            ancient.insert(old.api_version.clone(), old);
         }
     }
+    owners.extend(ancient.into_values());
 }
 
 /// Brings managedFields of `new` up to date after any write but an apply.
@@ -369,8 +398,8 @@ pub fn track_update(old: Option<&Value>, new: &mut Value, resource: &Resource, w
     }
     pack(new);
     let old_value = old.unwrap_or_else(|| blank(resource));
-    let (taken, removed) = changes(old_value, new, resource, writer.subresource);
-    if let Some(record) = renewed(old_value, new, &taken, &removed, resource, writer) {
+    let written = Written::new(old_value, new, resource, writer.subresource);
+    if let Some(record) = renewed(&written, writer) {
         crate::meta::set(new, "managedFields", record);
         return;
     }
@@ -389,7 +418,7 @@ pub fn track_update(old: Option<&Value>, new: &mut Value, resource: &Resource, w
         crate::meta::set(new, "managedFields", Value::Null);
         return;
     }
-    update_by(&mut owners, (taken, removed), resource, writer);
+    update_by(&mut owners, written, writer);
     write_owners(new, owners);
 }
 
@@ -432,18 +461,32 @@ pub fn apply(
         for path in ["f:apiVersion", "f:kind", "f:metadata"] {
             keep.child(path).here = true;
         }
-        typed::prune(kind, &mut merged, &last.set, &keep);
+        match versions::other(resource, &last.api_version) {
+            None => typed::prune(kind, &mut merged, &last.set, &keep),
+            Some(row) => {
+                let mut there = resource.convert(&merged, row);
+                typed::prune(Kind::Struct(&row.schema), &mut there, &last.set, &keep);
+                // What is applied now may be what had another name then.
+                merged = typed::merge(kind, Some(&row.convert(&there, resource)), &config);
+            }
+        }
     }
-    let (taken, removed) = changes(&base, &merged, resource, writer.subresource);
+    let written = Written::new(&base, &merged, resource, writer.subresource);
+    let by_kubectl = writer.manager == last_applied::MANAGER;
     if !force {
-        refuse_conflicts(&owners, &taken)?;
+        let free = if by_kubectl { last_applied::untouched(kind, &base) } else { Set::default() };
+        written.refuse_conflicts(&owners, &free)?;
     }
-    settle(&mut owners, &me, &taken, &removed);
+    written.settle(&mut owners, &me);
+    let (taken, removed) = written.changes;
     if let Some(last) = last.filter(|l| l.set == me.set && taken.is_empty() && removed.is_empty()) {
         me.time = last.time;
     }
     owners.push(me);
     write_owners(&mut merged, owners);
+    if by_kubectl {
+        last_applied::renew(&mut merged, patch);
+    }
     Ok(merged)
 }
 
@@ -495,17 +538,6 @@ fn check_config(config: &Value, resource: &Resource) -> Result<()> {
         crate::meta::name(config),
         resource.kind
     )))
-}
-
-fn refuse_conflicts(owners: &[Owner], taken: &Set) -> Result<()> {
-    let mut list = Vec::new();
-    for o in owners {
-        let both = o.set.intersection(taken);
-        list.extend(
-            both.render().into_iter().map(|field| ApplyConflict { manager: o.display(), field }),
-        );
-    }
-    if list.is_empty() { Ok(()) } else { Err(ApiError::ApplyConflicts(list)) }
 }
 
 /// The fields a manager owns.
@@ -620,5 +652,54 @@ mod tests {
         // What somebody else owns changes hands.
         let fourth = write(Some(&third), map("3", "4"), "x", 4);
         assert_eq!(times(&fourth), [("x", "1970-01-01T00:00:04Z")]);
+    }
+
+    /// Applies `config` in its own version, to an object that may be in another.
+    fn applied(live: Option<&Value>, config: &Value, manager: &str) -> Result<Value> {
+        let catalog = crate::catalog::Catalog::builtin();
+        let row = |object: &Value| {
+            let (version, kind) = crate::meta::type_meta(object);
+            let (group, version) = crate::catalog::split_api_version(version);
+            catalog.find_kind(group, version, kind).unwrap()
+        };
+        let live = live.map(|live| row(live).convert(live, row(config)));
+        let writer = Writer { manager, subresource: "", now: Timestamp::UNIX_EPOCH };
+        apply(live.as_ref(), config, row(config), writer, false)
+    }
+
+    #[test]
+    fn kubectl_takes_over_what_it_has_applied_as_a_client_and_nothing_else() {
+        let path = ["metadata", "annotations", "kubectl.kubernetes.io/last-applied-configuration"];
+        let map = |a: &str, b: &str| json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "m"}, "data": {"a": a, "b": b}});
+        let mut live = map("1", "edited");
+        live.set_at(&path, map("1", "1").to_string());
+        let live = write(None, live, "kubectl-client-side-apply", 1);
+        let taken = applied(Some(&live), &map("2", "edited"), "kubectl").unwrap();
+        assert_eq!(taken.str_at(&path).unwrap().trim_end(), map("2", "edited").to_string());
+        assert!(applied(Some(&live), &map("2", "edited"), "helm").is_err());
+        let said = applied(Some(&live), &map("2", "2"), "kubectl").unwrap_err().message();
+        assert!(said.contains("1 conflict") && said.ends_with(".data.b"), "{said}");
+    }
+
+    #[test]
+    fn fields_have_their_owners_in_all_versions() {
+        let scaler = |version: &str, spec: Value| json!({"apiVersion": version, "kind": "HorizontalPodAutoscaler", "metadata": {"name": "h"}, "spec": spec});
+        let one = scaler(
+            "autoscaling/v1",
+            json!({"maxReplicas": 3, "minReplicas": 2, "targetCPUUtilizationPercentage": 50}),
+        );
+        let cpu =
+            json!({"name": "cpu", "target": {"type": "Utilization", "averageUtilization": 70}});
+        let two = scaler(
+            "autoscaling/v2",
+            json!({"maxReplicas": 4, "metrics": [{"type": "Resource", "resource": cpu}]}),
+        );
+        let live = applied(None, &one, "x").unwrap();
+        let said = applied(Some(&live), &two, "y").unwrap_err().message();
+        assert!(said.contains(".spec.targetCPUUtilizationPercentage"), "{said}");
+        let moved = applied(Some(&live), &two, "x").unwrap();
+        assert_eq!(times(&moved).len(), 1);
+        assert_eq!(moved["spec"]["metrics"], two["spec"]["metrics"]);
+        assert_eq!(moved["spec"]["minReplicas"].as_int(), Some(1), "the default is back");
     }
 }

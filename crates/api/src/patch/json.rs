@@ -1,5 +1,6 @@
 //! JSON patch (RFC 6902), with the leniency servers have: `replace` may add a member.
 
+use crate::codec::Copies;
 use crate::error::{ApiError, Result};
 use crate::object::Value;
 
@@ -32,18 +33,23 @@ pub fn apply(mut target: Value, patch: &Value) -> Result<Value> {
     if let Some(odd) = operations.iter().find(|op| op.as_object().is_none()) {
         return Err(unreadable(odd, "handlers.jsonPatchOp"));
     }
+    let mut copies = Copies::new();
     for op in operations {
-        step(&mut target, op)?;
+        step(&mut target, op, &mut copies)?;
     }
     Ok(target)
 }
 
-fn step(target: &mut Value, op: &Value) -> Result<()> {
+fn step(target: &mut Value, op: &Value, copies: &mut Copies) -> Result<()> {
     let path = pointer(&op["path"])?;
+    let mut put = |target: &mut Value, value: Value, anew| match copies.allow(&value, path.len()) {
+        true => put(target, &path, value, anew),
+        false => Err(rejected()),
+    };
     match op["op"].text() {
         kind @ ("add" | "replace") => {
             let value = op.get("value").cloned().ok_or_else(rejected)?;
-            put(target, &path, value, kind == "add")
+            put(target, value, kind == "add")
         }
         "remove" => remove(target, &path).map(drop),
         "move" => {
@@ -52,11 +58,11 @@ fn step(target: &mut Value, op: &Value) -> Result<()> {
                 return Err(rejected());
             }
             let v = remove(target, &from)?;
-            put(target, &path, v, true)
+            put(target, v, true)
         }
         "copy" => {
             let v = find(target, &pointer(&op["from"])?).cloned().ok_or_else(rejected)?;
-            put(target, &path, v, true)
+            put(target, v, true)
         }
         "test" => {
             let got = find(target, &path).unwrap_or(&Value::Null);
@@ -178,5 +184,16 @@ mod tests {
                 let _ = apply(doc.clone(), &patch);
             }
         }
+    }
+
+    #[test]
+    fn copies_make_an_object_neither_huge_nor_deep() {
+        let copies = |count: usize, to: fn(usize) -> String| {
+            let all = (0..count).map(|n| json!({"op": "copy", "from": "/a", "path": to(n)}));
+            apply(json!({"a": {}}), &all.collect::<Vec<_>>().into()).is_ok()
+        };
+        assert!(copies(10, |n| format!("/a/{n}")));
+        assert!(!copies(22, |n| format!("/a/{n}")));
+        assert!(!copies(300, |_| "/a/a".into()));
     }
 }

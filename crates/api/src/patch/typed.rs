@@ -423,7 +423,8 @@ pub(super) fn prune(kind: Kind<'_>, v: &mut Value, last: &Set, keep: &Set) {
 /// Checks an apply configuration against the schema. Of the fields of one object that the schema does not know, the first
 /// one is reported.
 pub(super) fn check(kind: Kind<'_>, v: &Value, path: &str, errs: &mut Vec<String>) {
-    if v.is_null() {
+    let enough = |errs: &[String]| errs.len() >= crate::codec::json::COMPLAINTS_MAX;
+    if v.is_null() || enough(errs) {
         return;
     }
     let wrong = |what: &str| format!("{path}: expected {what}, got &{{{}}}", go_text(v));
@@ -442,10 +443,15 @@ pub(super) fn check(kind: Kind<'_>, v: &Value, path: &str, errs: &mut Vec<String
         (Kind::Map(item), Value::Object(map)) => {
             map.iter().for_each(|(k, c)| check(kind_of(item), c, &format!("{path}.{k}"), errs));
         }
+        // A free field may have no type at all; validation sees to those that have.
+        (Kind::Struct(ty), _) if ty.custom && ty.preserve_unknown => {}
         (Kind::Struct(_) | Kind::Map(_), _) => errs.push(wrong("map")),
         (Kind::List(rule, item), Value::Array(items)) => {
             let mut seen = BTreeSet::new();
             for (i, child) in items.iter().enumerate() {
+                if enough(errs) {
+                    return;
+                }
                 let Some(e) = element(rule, item, child) else {
                     errs.push(missing_key(rule, item, child, path, i));
                     continue;

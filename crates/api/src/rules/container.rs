@@ -38,13 +38,7 @@ pub(super) fn containers<'v>(
             errs.duplicate(format!("{at}.name"), n);
         }
         let sidecar = init && c["restartPolicy"].text() == "Always";
-        if sidecar && !c["restartPolicyRules"].is_empty() {
-            let text =
-                "restartPolicyRules are not allowed for init containers with restart policy Always";
-            errs.forbidden(format!("{at}.restartPolicyRules"), text);
-        } else {
-            restart_policy(at, c, errs);
-        }
+        restart_policy(at, c, errs);
         let running = ["lifecycle", "livenessProbe", "readinessProbe", "startupProbe"];
         if !init || sidecar {
             while_running(at, c, seen, errs);

@@ -51,7 +51,7 @@ impl Chain {
     /// The first refusal.
     pub(super) async fn run(&mut self, review: &mut Review<'_>) -> Result<bool, ApiError> {
         for link in links(review).await? {
-            self.ask(review, &link).await?;
+            Box::pin(self.ask(review, &link)).await?;
         }
         Ok(self.left.is_some())
     }
@@ -69,7 +69,7 @@ impl Chain {
         }
         for link in links(review).await? {
             if self.due.contains(&link.id()) {
-                self.ask(review, &link).await?;
+                Box::pin(self.ask(review, &link)).await?;
             }
         }
         Ok(())

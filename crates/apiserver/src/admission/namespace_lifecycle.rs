@@ -27,9 +27,7 @@ pub(super) async fn admit(review: &mut Review<'_>) -> Result<(), ApiError> {
             name: name.clone(),
         });
     };
-    let terminating = entry.bytes.windows(11).any(|w| w == b"Terminating")
-        && entry.tree().str_at(&["status", "phase"]) == Some("Terminating");
-    if terminating {
+    if entry.tree()["status"]["phase"].text() == "Terminating" {
         let resource = review.resource;
         let object = match api::meta::name(review.object) {
             "" => api::meta::generate_name(review.object),

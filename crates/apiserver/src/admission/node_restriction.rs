@@ -119,9 +119,11 @@ fn mirror(pod: &Value, node: &str, uid: Option<&str>) -> Decision {
     }
     for (keys, what) in [
         (&["secretRef", "secretKeyRef", "secret", "imagePullSecrets"][..], "secrets"),
+        (&["nodePublishSecretRef", "azureFile"], "secrets"),
         (&["configMapRef", "configMapKeyRef", "configMap"], "configmaps"),
         (&["clusterTrustBundle"], "clustertrustbundles"),
-        (&["persistentVolumeClaim"], "persistentvolumeclaims"),
+        (&["persistentVolumeClaim", "ephemeral"], "persistentvolumeclaims"),
+        (&["resourceClaims"], "resourceclaims"),
     ] {
         if names_any(spec, keys) {
             return Err(format!("{cannot} {what}"));
@@ -176,6 +178,9 @@ fn own_node(review: &Review<'_>, node: &str) -> Decision {
     };
     if review.object["spec"]["taints"] != old["spec"]["taints"] {
         return Err(format!("node {node:?} is not allowed to modify taints"));
+    }
+    if review.object["metadata"]["ownerReferences"] != old["metadata"]["ownerReferences"] {
+        return Err(format!("node {node:?} is not allowed to modify ownerReferences"));
     }
     let labels = |v: &Value| v["metadata"]["labels"].clone();
     let forbidden = forbidden_labels(&labels(review.object), &labels(old));

@@ -33,7 +33,7 @@ pub(super) struct Bound {
 /// The refusal of one whose parameters are missing.
 pub(super) async fn bound(review: &Review<'_>, kind: &str) -> Result<Vec<Bound>, ApiError> {
     let cache = &review.api.cache;
-    let bindings = cache.shelf(&format!("{kind}admissionpolicybindings"));
+    let bindings = cache.shelf(&[kind, "admissionpolicybindings"].concat());
     let mut found = Vec::new();
     if bindings.len() == 0 || exempt(review) {
         return Ok(found);

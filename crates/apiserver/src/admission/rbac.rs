@@ -9,6 +9,8 @@ use super::Review;
 use crate::layers::rbac::{Attributes, Rule};
 
 const GROUP: &str = "rbac.authorization.k8s.io";
+/// Permissions that are checked one by one: a rule names the product of its lists.
+const PERMISSIONS_MAX: usize = 100_000;
 
 /// Checks a role's rules, or those that a binding hands out.
 pub(super) fn validate(review: &mut Review<'_>) -> Result<(), ApiError> {
@@ -20,11 +22,18 @@ pub(super) fn validate(review: &mut Review<'_>) -> Result<(), ApiError> {
     };
     match review.resource.plural.as_ref() {
         "roles" | "clusterroles" => {
-            let unchanged = review.old.is_some_and(|old| read(old) == read(review.object));
-            if unchanged
+            let same = |part| review.old.is_some_and(|old| old[part] == review.object[part]);
+            if (same("rules") && same("aggregationRule"))
                 || may(review, "escalate", &review.resource.plural, api::meta::name(review.object))
             {
                 return Ok(());
+            }
+            // Selectors can gather the rules of any role.
+            let gathers =
+                |role: &Value| !role["aggregationRule"]["clusterRoleSelectors"].is_empty();
+            if gathers(review.object) || review.old.is_some_and(gathers) {
+                return Err(review
+                    .forbidden("must have cluster-admin privileges to use the aggregationRule"));
             }
             covered(review, &read(review.object))
         }
@@ -58,6 +67,11 @@ fn may(review: &Review<'_>, verb: &str, resource: &str, name: &str) -> bool {
 
 fn covered(review: &Review<'_>, rules: &[Rule]) -> Result<(), ApiError> {
     let user = &review.request.user;
+    if rules.iter().map(Rule::permissions).fold(0, usize::saturating_add) > PERMISSIONS_MAX {
+        return Err(review.forbidden(format!(
+            "more than {PERMISSIONS_MAX} permissions are granted only by who may escalate or bind"
+        )));
+    }
     let missing: Vec<String> = review.api.authorizer.with_policy(|policy| {
         let held: Vec<&Rule> = policy.rules(user, &review.request.namespace).collect();
         rules.iter().filter(|rule| !rule.covered_by(&held)).map(show).collect()

@@ -42,7 +42,7 @@ impl Hook {
 
 /// All webhooks of a kind, `validating` or `mutating`, in the order in which they are asked.
 pub(super) fn hooks(review: &Review<'_>, kind: &str) -> Vec<Hook> {
-    let configs = review.api.cache.shelf(&format!("{kind}webhookconfigurations"));
+    let configs = review.api.cache.shelf(&[kind, "webhookconfigurations"].concat());
     if configs.len() == 0 || exempt(review) {
         return Vec::new();
     }

@@ -32,7 +32,7 @@ fn no_start() -> Status {
 }
 
 impl Service {
-    /// Authorizes `subresource` of a pod and finds where it runs.
+    /// Authorizes `subresource` of a pod and finds where it runs. Admission is asked about the `options` of who connects.
     async fn pod(
         &self,
         user: Arc<User>,
@@ -40,6 +40,7 @@ impl Service {
         namespace: &str,
         name: &str,
         container: Option<&str>,
+        options: Option<api::object::Value>,
     ) -> Result<Place, Status> {
         let pods = self.api.resource("", "v1", "pods");
         let request = Request::read(user, pods, subresource, namespace, name);
@@ -47,6 +48,10 @@ impl Service {
         let run = async {
             let ask = Attributes { verb, ..request.attributes() };
             self.api.authorizer.check(&request.user, &ask)?;
+            if let Some(mut options) = options {
+                crate::admission::sent(&self.api, &request, &request.resource, &mut options, None)
+                    .await?;
+            }
             self.api.place(&request, container).await
         };
         run.await.map_err(|error| status(&error))
@@ -65,7 +70,14 @@ impl Service {
             return Err(no_start());
         };
         let (namespace, name) = (start.namespace.clone(), start.pod.clone());
-        let place = self.pod(user, subresource, &namespace, &name, Some(&start.container)).await?;
+        let kind = if subresource == "exec" { "PodExecOptions" } else { "PodAttachOptions" };
+        let options = api::json!({
+            "apiVersion": "v1", "kind": kind, "container": start.container, "command": start.command,
+            "stdin": start.stdin, "stdout": start.stdout, "stderr": start.stderr, "tty": start.tty,
+        });
+        let place = self
+            .pod(user, subresource, &namespace, &name, Some(&start.container), Some(options))
+            .await?;
         start.uid.clone_from(&place.uid);
         start.container.clone_from(&place.container);
         let first = pb::ExecInput { input: Some(pb::exec_input::Input::Start(start)) };
@@ -107,7 +119,8 @@ impl Node for Service {
     async fn logs(&self, call: Call<pb::LogsRequest>) -> Result<Reply<Self::LogsStream>, Status> {
         let user = user(&call)?;
         let ask = call.into_inner();
-        let place = self.pod(user, "log", &ask.namespace, &ask.pod, Some(&ask.container)).await?;
+        let place =
+            self.pod(user, "log", &ask.namespace, &ask.pod, Some(&ask.container), None).await?;
         let mut agent = self.agent(&place.node)?;
         let ask = pb::LogsRequest { uid: place.uid, container: place.container, ..ask };
         Ok(streamed(agent.logs(ask).await.map_err(|e| failed(&e))?.into_inner()))
@@ -141,7 +154,10 @@ impl Node for Service {
         let Some(Input::Start(mut start)) = input.message().await?.and_then(|m| m.input) else {
             return Err(no_start());
         };
-        let place = self.pod(user, "portforward", &start.namespace, &start.pod, None).await?;
+        let options = api::json!({"apiVersion": "v1", "kind": "PodPortForwardOptions"});
+        let place = self
+            .pod(user, "portforward", &start.namespace, &start.pod, None, Some(options))
+            .await?;
         start.uid = place.uid;
         let mut agent = self.agent(&place.node)?;
         let input = rest(pb::PortForwardInput { input: Some(Input::Start(start)) }, input);

@@ -3,6 +3,7 @@
 //! A cluster IP is claimed by creating its IPAddress object, as upstream does; a node port by a key of our own below
 //! `/registry/ironclad/nodeports/`. Both fail the transaction if they exist, so nothing is handed out twice.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
 
@@ -16,6 +17,8 @@ use crate::storage::etcd::{Expect, Write};
 
 /// Random picks before a pool is searched from the start.
 const RANDOM_TRIES: usize = 32;
+/// All node ports of a service are claimed and given back in one transaction, beside its addresses and quotas.
+const PORTS_MAX: usize = crate::storage::etcd::TXN_OPS_MAX - 8;
 const PORTS_SHELF: &str = "ironclad";
 
 /// Addresses that services may be given, of one family.
@@ -348,6 +351,12 @@ fn claim_ports(
     let held = old.map(node_ports).unwrap_or_default();
     choose_ports(api, service, &held)?;
     let wanted = node_ports(service);
+    let touched = wanted.len() + held.iter().filter(|port| !wanted.contains(port)).count();
+    if touched > PORTS_MAX {
+        let mut errors = FieldErrors::new();
+        errors.too_many("spec.ports[*].nodePort", touched, PORTS_MAX);
+        return Err(ApiError::invalid("", "Service", api::meta::name(service), errors));
+    }
     let owner = format!("{}/{}", api::meta::namespace(service), api::meta::name(service));
     let shelf = api.cache.shelf(PORTS_SHELF);
     for port in wanted.iter().filter(|p| !held.contains(p)) {
@@ -396,11 +405,17 @@ fn choose_ports(api: &Api, service: &mut Value, held: &[i64]) -> Result<(), ApiE
     let Some(ports) = service.at_mut(&["spec", "ports"]).filter(|_| !without) else {
         return Ok(());
     };
+    // Entries of a new service that differ in their protocol alone have the same one.
+    let pair = |entry: &Value| (entry["port"].as_int(), entry["nodePort"].as_int().unwrap_or(0));
+    let mut given: BTreeMap<_, _> =
+        ports.items().iter().map(pair).filter(|(_, of_node)| *of_node != 0).collect();
     for entry in ports.items_mut() {
-        if entry.int_at(&["nodePort"]).unwrap_or(0) == 0 {
-            let port = free_port(api, &used).ok_or_else(full)?;
-            used.push(port);
-            entry.set("nodePort", port);
+        if let (port, 0) = pair(entry) {
+            let shared = given.get(&port).copied().filter(|_| held.is_empty());
+            let of_node = shared.or_else(|| free_port(api, &used)).ok_or_else(full)?;
+            used.push(of_node);
+            given.insert(port, of_node);
+            entry.set("nodePort", of_node);
         }
     }
     Ok(())
@@ -412,8 +427,11 @@ fn free_port(api: &Api, used: &[i64]) -> Option<i64> {
     let free = |port: &u16| {
         !used.contains(&i64::from(*port)) && shelf.get(&format!("nodeports/{port}")).is_none()
     };
-    let random = std::iter::repeat_with(|| rand::random_range(range.clone()));
-    random.take(RANDOM_TRIES).find(free).or_else(|| range.clone().find(free)).map(i64::from)
+    // The lowest are given last: they are for who chooses a port (KEP-3668).
+    let (first, last) = (*range.start(), *range.end());
+    let chosen = if range.len() > 16 { ((last - first) / 32).clamp(16, 128) } else { 0 };
+    let random = std::iter::repeat_with(|| rand::random_range(first + chosen..=last));
+    random.take(RANDOM_TRIES).chain(range.rev()).find(free).map(i64::from)
 }
 
 fn port_refused(service: &Value, port: i64, why: &str) -> ApiError {
@@ -422,6 +440,28 @@ fn port_refused(service: &Value, port: i64, why: &str) -> ApiError {
     let mut errors = FieldErrors::new();
     errors.invalid(format!("spec.ports[{index}].nodePort"), port, why);
     ApiError::invalid("", "Service", api::meta::name(service), errors)
+}
+
+/// Claims again the addresses of services whose IPAddress somebody has deleted.
+///
+/// # Errors
+/// When the store fails.
+pub(crate) async fn repair(api: &Api) -> anyhow::Result<()> {
+    let (services, taken) = (api.resource("", "v1", "services"), api.cache.shelf("ipaddresses"));
+    for (_, entry) in api.shelf(&services).list("", "") {
+        tokio::task::coop::consume_budget().await;
+        let service = entry.parse();
+        for ip in cluster_ips(&service).iter().filter(|ip| taken.get(ip).is_none()) {
+            let (namespace, name) = (api::meta::namespace(&service), api::meta::name(&service));
+            let key = crate::storage::keys::object(&services, namespace, name);
+            let expect =
+                [Expect { key, revision: entry.revision }, Expect { key: ip_key(ip), revision: 0 }];
+            let claim =
+                Write::Put { key: ip_key(ip), value: ip_object(api, ip, &service), lease: 0 };
+            api.etcd.txn(&expect, vec![claim]).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Gives back all a deleted service had.

@@ -15,7 +15,7 @@ use memchr::memmem::Finder;
 use super::{HttpBody, HttpResponse, full};
 
 /// What is put together at once.
-const PIECE_BYTES: usize = 64 << 10;
+const PIECE_BYTES: usize = 48 << 10;
 
 /// The JSON of a plain list whose `metadata` is given.
 pub(super) fn answer(resource: &Resource, metadata: &[u8], items: Vec<Bytes>) -> HttpResponse {

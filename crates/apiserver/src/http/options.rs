@@ -37,7 +37,7 @@ pub(crate) fn watch(query: &Query) -> Result<WatchOptions, ApiError> {
     Ok(WatchOptions {
         list: list(query, true)?,
         bookmarks: query.flag("allowWatchBookmarks"),
-        initial_events: query.flag("sendInitialEvents"),
+        initial_events: query.get("sendInitialEvents").map(|_| query.flag("sendInitialEvents")),
         timeout: u64::try_from(timeout).ok().map(Duration::from_secs),
     })
 }

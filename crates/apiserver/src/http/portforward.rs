@@ -143,6 +143,9 @@ async fn pairs(target: Target, mut streams: mpsc::Receiver<Stream>) {
         tokio::select! {
             stream = streams.recv() => {
                 let Some(stream) = stream else { return };
+                if waiting.len() + running.len() >= spdy::STREAMS_MAX {
+                    return;
+                }
                 let request = stream.header("requestid").to_owned();
                 match (waiting.remove(&request), stream.header("streamtype")) {
                     (Some(error), "data") if error.header("streamtype") == "error" => {

@@ -10,6 +10,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use std::net::IpAddr;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use wire::apiserver::StatsRequest;
@@ -59,7 +60,9 @@ pub(crate) async fn answer(
     let address = if request.resource.plural == "pods" {
         pod_address(&object, port)?
     } else {
-        services::address_of(&api.cache, &object, port)?
+        let address = services::address_of(&api.cache, &object, port)?;
+        let allowed = address.parse::<std::net::SocketAddr>().is_ok_and(|to| elsewhere(to.ip()));
+        allowed.then_some(address).ok_or_else(|| services::no_endpoints(name))?
     };
     let query = parts.uri.query().map(|q| format!("?{q}")).unwrap_or_default();
     let url = format!("{scheme}://{address}/{rest}{query}");
@@ -135,8 +138,8 @@ fn through(page: &str, prefix: &str) -> String {
     let mut out = String::with_capacity(page.len() + 256);
     let mut rest = page;
     let next = |rest: &str| {
-        let ends = LINKS.iter().filter_map(|name| Some(rest.find(name)? + name.len()));
-        ends.min()
+        let mut ends = rest.match_indices('=').map(|(at, _)| at + 1);
+        ends.find(|end| LINKS.iter().any(|name| rest[..*end].ends_with(name)))
     };
     while let Some(at) = next(rest) {
         let quote = rest[at..].chars().next().filter(|c| matches!(c, '"' | '\''));
@@ -151,8 +154,17 @@ fn through(page: &str, prefix: &str) -> String {
     out
 }
 
+/// Who may write a pod's status or a Service shall not reach what only this machine can.
+fn elsewhere(ip: IpAddr) -> bool {
+    match ip.to_canonical() {
+        ip if ip.is_loopback() || ip.is_unspecified() || ip.is_multicast() => false,
+        IpAddr::V4(ip) => !ip.is_link_local(),
+        IpAddr::V6(ip) => !ip.is_unicast_link_local(),
+    }
+}
+
 fn pod_address(pod: &Value, port: &str) -> Result<String, ApiError> {
-    let ip = pod.str_at(&["status", "podIP"]).filter(|ip| !ip.is_empty());
+    let ip = pod.str_at(&["status", "podIP"]).filter(|ip| ip.parse().is_ok_and(elsewhere));
     let ip = ip.ok_or_else(|| ApiError::BadRequest("address not allowed".to_owned()))?;
     let ports: Vec<&Value> =
         items(pod, &["spec", "containers"]).iter().flat_map(|c| items(c, &["ports"])).collect();

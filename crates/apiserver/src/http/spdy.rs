@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 const FRAME_BYTES_MAX: usize = 4 << 20;
 /// The largest block of headers, uncompressed.
 const HEADER_BYTES_MAX: usize = 64 << 10;
-const STREAMS_MAX: usize = 1024;
+pub(super) const STREAMS_MAX: usize = 1024;
 const FRAMES_QUEUED: usize = 16;
 const READ_BYTES: usize = 32 << 10;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -316,10 +316,12 @@ async fn receive(
                 }
                 Frame::Data { stream, data, fin } => {
                     // Of a stream that nobody reads any more, nothing is kept.
-                    if let (Some(input), false) = (inputs.get(&stream), data.is_empty())
-                        && input.send(data).await.is_err()
-                    {
-                        inputs.remove(&stream);
+                    for piece in data.chunks(READ_BYTES) {
+                        if let Some(input) = inputs.get(&stream)
+                            && input.send(Bytes::copy_from_slice(piece)).await.is_err()
+                        {
+                            inputs.remove(&stream);
+                        }
                     }
                     if fin {
                         inputs.remove(&stream);

@@ -52,6 +52,10 @@ pub(crate) async fn answer(
     };
     let ask = Attributes { verb, ..request.attributes() };
     api.authorizer.check(&request.user, &ask)?;
+    if !matches!(request.subresource.as_str(), "log" | "proxy") {
+        // A WebSocket begins with GET, but who may only read gets no shell (KEP-4006).
+        api.authorizer.check(&request.user, &Attributes { verb: "create", ..ask })?;
+    }
     if request.subresource != "log" {
         let mut wanted = connection(&request, path, query);
         crate::admission::sent(&api, &request, &request.resource, &mut wanted, None).await?;

@@ -21,7 +21,9 @@ use crate::registry::watch::{Event, EventKind, Watcher};
 use crate::request::Format;
 
 /// Events put into one chunk, if they are there at once.
-const CHUNK_BYTES: usize = 64 << 10;
+const CHUNK_BYTES: usize = 48 << 10;
+/// What an event has beside its object.
+const FRAME_BYTES: usize = 32;
 const BOOKMARK_EVERY: Duration = Duration::from_secs(60);
 /// How long a watch lasts whose client does not say.
 const TIMEOUT: Duration = Duration::from_secs(3600);
@@ -112,19 +114,19 @@ struct Encoder {
 impl Encoder {
     /// An event and those that are ready behind it.
     fn batch(&mut self, watcher: &mut Watcher, first: Event) -> (Bytes, bool) {
-        let mut out = BytesMut::new();
-        self.event(watcher, &first, &mut out);
-        while out.len() < CHUNK_BYTES {
-            match watcher.try_next() {
-                Ok(Some(event)) => self.event(watcher, &event, &mut out),
-                Ok(None) => break,
-                Err(error) => {
-                    out.extend_from_slice(&self.error(&error));
-                    return (out.freeze(), true);
-                }
-            }
+        let (mut bytes, mut events) = (first.json.len() + FRAME_BYTES, vec![first]);
+        let mut failure = None;
+        while bytes < CHUNK_BYTES {
+            let Ok(Some(event)) = watcher.try_next().map_err(|error| failure = Some(error)) else {
+                break;
+            };
+            bytes += event.json.len() + FRAME_BYTES;
+            events.push(event);
         }
-        (out.freeze(), false)
+        let mut out = BytesMut::with_capacity(bytes);
+        events.iter().for_each(|event| self.event(watcher, event, &mut out));
+        out.extend(failure.iter().map(|error| self.error(error)));
+        (out.freeze(), failure.is_some())
     }
 
     fn chunk(&mut self, watcher: &Watcher, event: Event) -> Bytes {
@@ -148,7 +150,6 @@ impl Encoder {
             Form::Table { beta } => Some(self.table(watcher, event, beta)),
         };
         let object = rendered.as_deref().unwrap_or(&event.json);
-        out.reserve(object.len() + 40);
         out.extend_from_slice(b"{\"type\":\"");
         out.extend_from_slice(event.kind.name().as_bytes());
         out.extend_from_slice(b"\",\"object\":");

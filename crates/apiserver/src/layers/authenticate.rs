@@ -108,12 +108,15 @@ impl Authenticator {
         Ok((claims.user(), claims))
     }
 
-    /// Whether everything a token is bound to still exists.
+    /// Whether everything a token is bound to still exists. What a finalizer holds counts for a minute after its deletion.
     fn bound(&self, claims: &Claims) -> bool {
         let bound = &claims.kubernetes;
         let there = |shelf: &str, key: String, uid: &str| {
             self.cache.shelf(shelf).get(&key).is_some_and(|entry| {
-                entry.tree().str_at(&["metadata", "uid"]).is_some_and(|found| found == uid)
+                let object = entry.tree();
+                let deleted = api::meta::deletion_timestamp(&object).and_then(api::time::parse);
+                api::meta::uid(&object) == uid
+                    && deleted.is_none_or(|at| self.clock.now().duration_since(at).as_mins() < 1)
             })
         };
         let inside = |r: &Reference| format!("{}/{}", bound.namespace, r.name);
@@ -178,7 +181,11 @@ pub(crate) fn impersonate(
         let identity = format!("impersonate:{mode}");
         wanted.check(&user, authorizer, &identity, "authentication.k8s.io")
     };
-    if wanted.check(&user, authorizer, "impersonate", "").is_err() {
+    if let Err(refused) = wanted.check(&user, authorizer, "impersonate", "") {
+        // No limited permission makes anybody a node or a master (KEP-5284).
+        if name.starts_with("system:node:") || groups.iter().any(|g| g == auth::identity::MASTERS) {
+            return Err(refused);
+        }
         limited()?;
     }
     if groups.is_empty()

@@ -11,12 +11,16 @@ use crate::storage::cache::Cache;
 pub(super) fn decide(cache: &Cache, node: &str, ask: &Attributes<'_>) -> Option<bool> {
     let read = matches!(ask.verb, "get" | "list" | "watch");
     let named = !ask.name.is_empty();
-    let pods = |namespace: &str| pods_of(cache, node, namespace);
+    // A pod mentions what is in its namespace, not what has that name in any.
+    let pods = |namespace: &str| {
+        if namespace.is_empty() { Vec::new() } else { pods_of(cache, node, namespace) }
+    };
     Some(match (ask.group, ask.resource) {
         ("", "secrets" | "configmaps") => {
             read && named
                 && (pods(ask.namespace).iter().any(|pod| mentions(pod, ask))
                     || (ask.resource == "secrets"
+                        && !ask.namespace.is_empty()
                         && volumes_of(cache, node).iter().any(|v| names_secret(v, ask))))
         }
         ("", "persistentvolumeclaims") if ask.subresource.is_empty() => {
@@ -59,11 +63,10 @@ pub(super) fn decide(cache: &Cache, node: &str, ask: &Attributes<'_>) -> Option<
 fn pods_of(cache: &Cache, node: &str, namespace: &str) -> Vec<Value> {
     let prefix = if namespace.is_empty() { String::new() } else { format!("{namespace}/") };
     let needle = format!("\"nodeName\":\"{node}\"");
-    let likely =
-        |bytes: &[u8]| bytes.windows(needle.len()).any(|window| window == needle.as_bytes());
+    let needle = memchr::memmem::Finder::new(&needle);
     let pods = cache.shelf("pods").list(&prefix, "");
     pods.into_iter()
-        .filter(|(_, entry)| likely(&entry.bytes))
+        .filter(|(_, entry)| needle.find(&entry.bytes).is_some())
         .map(|(_, entry)| entry.parse())
         .filter(|pod| pod.str_at(&["spec", "nodeName"]) == Some(node))
         .collect()

@@ -81,6 +81,12 @@ impl Rule {
         })
     }
 
+    /// How many single permissions the rule names at most.
+    pub(crate) fn permissions(&self) -> usize {
+        let lists = [&self.verbs, &self.groups, &self.resources, &self.names, &self.paths];
+        lists.iter().map(|list| list.len().max(1)).fold(1, usize::saturating_mul)
+    }
+
     /// Every single permission the rule names.
     fn pieces(&self) -> impl Iterator<Item = Attributes<'_>> {
         let names: Vec<&str> = if self.names.is_empty() {

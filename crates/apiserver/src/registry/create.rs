@@ -18,6 +18,20 @@ const GENERATE_TRIES: usize = 8;
 /// Times a claim (an address, a port) is tried again after somebody else took it.
 const CLAIM_TRIES: usize = 64;
 
+/// Writes that lost a race for a quota wait in line: in a crowd that tries again together, only one wins each time.
+#[derive(Debug, Default)]
+pub(crate) struct Turns {
+    lines: [tokio::sync::Mutex<()>; 32],
+    hasher: std::hash::RandomState,
+}
+
+impl Turns {
+    async fn take(&self, namespace: &str) -> tokio::sync::MutexGuard<'_, ()> {
+        let [line, ..] = std::hash::BuildHasher::hash_one(&self.hasher, namespace).to_le_bytes();
+        self.lines[usize::from(line) % self.lines.len()].lock().await
+    }
+}
+
 impl Api {
     pub(crate) async fn create(
         &self,
@@ -84,6 +98,7 @@ impl Api {
     ) -> Result<Option<std::sync::Arc<Entry>>, ApiError> {
         // As it was before anything was chosen for it.
         let blank = (hooks::chooses(resource) || resource.form.is_some()).then(|| object.clone());
+        let mut turn = None;
         for _ in 0..CLAIM_TRIES {
             let claims = hooks::on_write(self, resource, &mut object, None).await?;
             let ready = self.ready(resource, object).await?;
@@ -92,8 +107,11 @@ impl Api {
                 Committed::Changed(_) => return Ok(None),
                 // Somebody else took it: look again when we can see that.
                 Committed::ClaimTaken => {
-                    self.catch_up().await?;
                     object = blank.clone().unwrap_or_else(|| ready.object(resource));
+                    if turn.is_none() {
+                        turn = Some(self.turns.take(api::meta::namespace(&object)).await);
+                    }
+                    self.catch_up().await?;
                 }
             }
         }

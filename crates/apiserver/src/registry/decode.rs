@@ -31,16 +31,10 @@ pub(crate) fn object(
 pub(crate) fn owners_once(object: &mut Value, when: &str, warnings: &Warnings) {
     let owners = object.at_mut(&["metadata", "ownerReferences"]).and_then(Value::as_array_mut);
     let Some(owners) = owners.filter(|owners| owners.len() > 1) else { return };
-    let mut kept: Vec<Value> = Vec::new();
-    let mut twice = Vec::new();
-    for owner in owners.drain(..) {
-        if kept.contains(&owner) {
-            twice.push(owner["uid"].text().to_owned());
-        } else {
-            kept.push(owner);
-        }
+    let (mut seen, mut twice) = (std::collections::HashSet::new(), Vec::new());
+    for owner in owners.extract_if(.., |owner| !seen.insert(owner.to_string())) {
+        twice.push(owner["uid"].text().to_owned());
     }
-    *owners = kept;
     if !twice.is_empty() {
         warnings.add([format!(
             ".metadata.ownerReferences contains duplicate entries{when}; API server dedups owner references in 1.20+, and may \
@@ -148,6 +142,10 @@ fn check_kind(value: &Value, resource: &Resource) -> Result<(), ApiError> {
 
 /// Name and namespace of the object agree with the path, or are taken from it.
 pub(crate) fn place(value: &mut Value, namespace: &str, name: &str) -> Result<(), ApiError> {
+    if namespace.is_empty() {
+        // Manifests often name one for a kind that has none.
+        value.remove_at(&["metadata", "namespace"]);
+    }
     let own = api::meta::namespace(value);
     if !own.is_empty() && own != namespace {
         return Err(ApiError::BadRequest(

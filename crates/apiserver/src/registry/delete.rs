@@ -5,6 +5,7 @@ use std::sync::Arc;
 use api::catalog::Resource;
 use api::error::{ApiError, FieldErrors, ResourceName};
 use api::object::{Map, Value};
+use futures::{StreamExt as _, TryStreamExt as _};
 
 use super::commit::Committed;
 use super::{Api, list};
@@ -17,6 +18,8 @@ const ORPHAN: &str = "orphan";
 const FOREGROUND: &str = "foregroundDeletion";
 /// Attempts against concurrent writers.
 const TRIES_MAX: usize = 64;
+/// Objects of a collection that are deleted at the same time.
+const DELETED_AT_ONCE: usize = 32;
 
 /// Whether an object that is being deleted is held by nothing any more.
 pub(crate) fn released(resource: &Resource, object: &Value) -> bool {
@@ -155,8 +158,7 @@ impl Api {
         }
         check(options)?;
         let page = self.entries(request, selection).await?;
-        let mut items = Vec::with_capacity(page.entries.len());
-        for (_, entry) in &page.entries {
+        let deletions = futures::stream::iter(page.entries).map(|(_, entry)| async move {
             let object = entry.parse();
             let one = Request {
                 namespace: api::meta::namespace(&object).to_owned(),
@@ -166,14 +168,15 @@ impl Api {
             };
             match self.delete_one(&one, options).await {
                 // Shown as it was found.
-                Ok(_) => items.push(list::serve(&request.resource, entry)),
-                Err(ApiError::NotFound { .. }) => {}
-                Err(error) => return Err(error),
+                Ok(_) => Ok(Some(list::serve(&request.resource, &entry))),
+                Err(ApiError::NotFound { .. }) => Ok(None),
+                Err(error) => Err(error),
             }
-        }
+        });
+        let items: Vec<_> = deletions.buffered(DELETED_AT_ONCE).try_collect().await?;
         Ok(Outcome::List(List {
             revision: page.revision,
-            items,
+            items: items.into_iter().flatten().collect(),
             continue_token: page.continue_token,
             remaining: page.remaining,
         }))

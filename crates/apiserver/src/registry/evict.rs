@@ -38,6 +38,9 @@ impl Api {
         }
         decode::place(&mut eviction, &request.namespace, &request.name)?;
         admission::sent(self, request, &row, &mut eviction, None).await?;
+        // kubectl says it here.
+        let dry_run = options.dry_run || !eviction["deleteOptions"]["dryRun"].is_empty();
+        let options = &WriteOptions { dry_run, ..options.clone() };
         let text = |path: &[&str]| eviction.str_at(path).map(str::to_owned);
         let mut delete = DeleteOptions {
             uid: text(&["deleteOptions", "preconditions", "uid"]),

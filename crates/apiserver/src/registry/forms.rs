@@ -181,7 +181,7 @@ impl Api {
         from: &Resource,
         to: &Resource,
     ) -> Result<Value, ApiError> {
-        let mut object = object.clone();
+        let object = object.clone();
         let version = to.api_version();
         if api_version(&from.group, &from.version) == version {
             return Ok(object);
@@ -190,10 +190,6 @@ impl Api {
             let made = convert(&self.cache, to, form, &version, vec![object]).await?;
             return Ok(made.into_iter().next().unwrap_or_default());
         }
-        for step in [from.to_storage, to.from_storage].into_iter().flatten() {
-            step(&mut object);
-        }
-        object.set("apiVersion", version);
-        Ok(object)
+        Ok(from.convert(&object, to))
     }
 }

@@ -28,18 +28,23 @@ pub(crate) struct Filter {
 }
 
 impl Filter {
-    /// Reads both selectors.
+    /// Reads both selectors. A name in the request is one more: it is what the request was allowed for.
     ///
     /// # Errors
     /// 400 for one that cannot be read or names a field that has no index.
-    pub(crate) fn new(
-        resource: &Arc<Resource>,
-        labels: &str,
-        fields: &str,
-    ) -> Result<Self, ApiError> {
-        let labels = LabelSelector::parse(labels)?;
-        let fields = FieldSelector::parse(fields)?;
+    pub(crate) fn new(request: &Request, options: &ListOptions) -> Result<Self, ApiError> {
+        let resource = &request.resource;
+        let labels = LabelSelector::parse(&options.labels)?;
+        let mut fields = FieldSelector::parse(&options.fields)?;
         fields.check(resource)?;
+        if !request.name.is_empty() {
+            let (field, value) = ("metadata.name".into(), request.name.clone());
+            fields.requirements.push(api::selector::FieldRequirement {
+                field,
+                value,
+                equals: true,
+            });
+        }
         Ok(Self { labels, fields, keep: in_view(resource), resource: resource.clone() })
     }
 
@@ -58,7 +63,7 @@ impl Filter {
         if self.is_empty() {
             return true;
         }
-        let view = entry.view(&self.keep, |object| view(&self.resource, object));
+        let view = entry.view(|| &self.keep, |object| view(&self.resource, object));
         let label = |key: &str| view.at(&["labels", key]).and_then(Value::as_str);
         self.labels.matches_with(label)
             && self.fields.requirements.iter().all(|wanted| {
@@ -236,7 +241,7 @@ impl Api {
     ) -> Result<Page, ApiError> {
         check(options)?;
         let resource = &request.resource;
-        let filter = Filter::new(resource, &options.labels, &options.fields)?;
+        let filter = Filter::new(request, options)?;
         let token = match options.continue_token.as_str() {
             "" => None,
             token => Some(Continue::read(token)?),
@@ -253,12 +258,24 @@ impl Api {
             (true, namespace) if !namespace.is_empty() => format!("{namespace}/"),
             _ => String::new(),
         };
+        if !after.is_empty() && !after.starts_with(&prefix) {
+            return Err(ApiError::bad_request(
+                "invalid continue token: continue key is not valid: it is of another namespace",
+            ));
+        }
         let past = (exact || !after.is_empty()) && {
             self.cache.wait(revision).await;
             shelf.changed() > revision
         };
+        let mut unread = 0;
         let (found, changed) = if past {
-            (self.past(resource, &request.namespace, &after, revision).await?, revision)
+            // One more than a page shows whether it is the last.
+            let limit = i64::try_from(options.limit).ok().filter(|n| *n > 0 && filter.is_empty());
+            let most = limit.map_or(0, |limit| limit.saturating_add(1));
+            let found;
+            (found, unread) =
+                self.past(resource, &request.namespace, &after, revision, most).await?;
+            (found, revision)
         } else if let (Some(name), true) =
             (filter.name(), !resource.namespaced || !prefix.is_empty())
         {
@@ -275,21 +292,23 @@ impl Api {
         } else {
             found
         };
-        Ok(cut(found, &filter, options.limit, revision.max(changed)))
+        let page = cut(found, &filter, options.limit, revision.max(changed));
+        Ok(Page { remaining: page.remaining.map(|read| read + unread), ..page })
     }
 
-    /// All objects behind `after` as they were at `revision`, from the store.
+    /// At `most` so many objects (0: all) behind `after` as they were at `revision`, from the store; and how many more there were.
     async fn past(
         &self,
         resource: &Resource,
         namespace: &str,
         after: &str,
         revision: i64,
-    ) -> Result<Vec<(compact_str::CompactString, Arc<Entry>)>, ApiError> {
+        most: i64,
+    ) -> Result<(Vec<(compact_str::CompactString, Arc<Entry>)>, i64), ApiError> {
         let root = keys::prefix(resource, "");
         let prefix = keys::prefix(resource, namespace);
         let start = if after.is_empty() { prefix.clone() } else { format!("{root}{after}\0") };
-        let page = self.etcd.page(start.into(), keys::end_of(&prefix), 0, revision).await;
+        let page = self.etcd.page(start.into(), keys::end_of(&prefix), most, revision).await;
         let page = page.map_err(|error| match error {
             // The rest can still be had as it is now.
             StoreError::Compacted if !after.is_empty() => {
@@ -302,7 +321,7 @@ impl Api {
             let text = String::from_utf8_lossy(bytes);
             compact_str::CompactString::from(text.strip_prefix(&root).unwrap_or_default())
         };
-        Ok(page.items.iter().map(|item| (key(&item.key), Entry::of(item))).collect())
+        Ok((page.items.iter().map(|item| (key(&item.key), Entry::of(item))).collect(), page.more))
     }
 }
 

@@ -166,7 +166,7 @@ impl Api {
         let nodes = self.resource("", "v1", "nodes");
         let Some(entry) = self.shelf(&nodes).get(node) else { return Vec::new() };
         let view =
-            entry.view(&super::list::in_view(&nodes), |object| super::list::view(&nodes, object));
+            entry.view(|| super::list::in_view(&nodes), |object| super::list::view(&nodes, object));
         let labels = ["topology.kubernetes.io/zone", "topology.kubernetes.io/region"];
         let held = |label| Some((label, view.str_at(&["labels", label])?.to_owned()));
         labels.into_iter().filter_map(held).collect()

@@ -243,10 +243,11 @@ impl Api {
     ) -> Result<Outcome, ApiError> {
         let resource = &request.resource;
         let mut current = self.shelf(resource).get(&request.key());
+        let stored = || self.stored(resource, &request.namespace, &request.name);
         let mut fresh = false;
         if current.is_none() {
             // Perhaps it is newer than the cache.
-            current = self.stored(resource, &request.namespace, &request.name).await?;
+            current = stored().await?;
             fresh = true;
         }
         for attempt in 0..TRIES_MAX {
@@ -259,7 +260,7 @@ impl Api {
             let decided = match decided {
                 Err(_) if !fresh => {
                     // The cache may be behind: decide again on what the store has.
-                    current = self.stored(resource, &request.namespace, &request.name).await?;
+                    current = stored().await?;
                     fresh = true;
                     continue;
                 }
@@ -267,14 +268,19 @@ impl Api {
             };
             let Decided { object, pinned } = decided;
             let (Some(entry), Some(old)) = (&current, old) else {
-                return self.insert_instead(request, object, track, dry_run).await;
+                match Box::pin(self.insert_instead(request, object, track, dry_run)).await {
+                    // Somebody else was faster: now there is something to change.
+                    Err(ApiError::AlreadyExists { .. }) => current = stored().await?,
+                    done => return done,
+                }
+                continue;
             };
             // What was stored in another version is stored anew by any write.
             let unchanged = same(&object, &old)
                 && (resource.form.is_none() || entry.is_of(&resource.storage_api_version()));
             let committed = if unchanged {
                 if !fresh && !dry_run {
-                    current = self.stored(resource, &request.namespace, &request.name).await?;
+                    current = stored().await?;
                     fresh = true;
                     continue;
                 }
@@ -326,12 +332,16 @@ impl Api {
     async fn insert_instead(
         &self,
         request: &Request,
-        object: Value,
+        mut object: Value,
         track: &Track<'_>,
         dry_run: bool,
     ) -> Result<Outcome, ApiError> {
         let create = crate::layers::rbac::Attributes { verb: "create", ..request.attributes() };
         self.authorizer.check(&request.user, &create)?;
+        if !request.resource.has_verb("create") {
+            return Err(ApiError::MethodNotAllowed);
+        }
+        object.remove_at(&["metadata", "resourceVersion"]);
         let entry = self.insert(request, object, track, dry_run).await?;
         Ok(Outcome::object(self.serve(&request.resource, &entry).await?, true))
     }

@@ -120,13 +120,13 @@ impl Api {
     pub(crate) async fn used(&self, request: &Request) -> Result<Outcome, ApiError> {
         let revision = self.catch_up().await?;
         let of_nodes = !request.resource.namespaced;
-        let (labels, fields) = match &request.action {
-            Action::List(options) => (options.labels.as_str(), options.fields.as_str()),
-            _ => ("", ""),
-        };
         let subjects = self.resource("", "v1", if of_nodes { "nodes" } else { "pods" });
         // An entry keeps what its own kind's selectors look at.
-        let filter = Filter::new(&subjects, labels, fields)?;
+        let of_subjects = Request { resource: subjects.clone(), ..request.clone() };
+        let filter = match &request.action {
+            Action::List(options) => Filter::new(&of_subjects, options)?,
+            _ => Filter::new(&of_subjects, &crate::request::ListOptions::default())?,
+        };
         let single = matches!(request.action, Action::Get { .. });
         let found: Vec<Arc<Entry>> = if single {
             let key = shelf_key(&subjects, &request.namespace, &request.name);

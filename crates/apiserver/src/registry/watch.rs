@@ -208,12 +208,10 @@ impl Api {
         let resource = &request.resource;
         let list = &options.list;
         check(options)?;
-        let filter = Filter::new(resource, &list.labels, &list.fields)?;
+        let filter = Filter::new(request, list)?;
         let shelf = self.shelf(resource);
         let namespace = if resource.namespaced { request.namespace.as_str() } else { "" };
-        let name =
-            if request.name.is_empty() { filter.name() } else { Some(request.name.as_str()) };
-        let scope = match name {
+        let scope = match filter.name() {
             Some(name) if !resource.namespaced || !namespace.is_empty() => {
                 shelf_key(resource, namespace, name)
             }
@@ -233,9 +231,11 @@ impl Api {
             bookmarks: options.bookmarks,
         };
         let from_now = matches!(list.version.as_str(), "" | "0");
-        if from_now || options.initial_events {
+        if options.initial_events.unwrap_or(from_now) {
             watcher.at = self.reach(&list.version).await?;
             self.initial(&mut watcher, options).await?;
+        } else if from_now {
+            watcher.at = self.reach(&list.version).await?;
         } else {
             watcher.at = parse_version(&list.version).map_err(|_| {
                 let text = &list.version;
@@ -262,7 +262,7 @@ impl Api {
                 watcher.ready.push_back(watcher.show(EventKind::Added, &entry));
             }
         }
-        if options.initial_events {
+        if options.initial_events == Some(true) {
             watcher.ready.push_back(bookmark(&watcher.resource, newest, true));
         }
         Ok(())
@@ -273,7 +273,7 @@ impl Api {
 fn check(options: &WatchOptions) -> Result<(), ApiError> {
     let list: &ListOptions = &options.list;
     let mut errors = api::error::FieldErrors::new();
-    if options.initial_events {
+    if options.initial_events.is_some() {
         if list.version_match != "NotOlderThan" {
             errors.forbidden(
                 "resourceVersionMatch",

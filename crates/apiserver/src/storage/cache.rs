@@ -183,6 +183,7 @@ pub(crate) struct Raw {
 #[derive(Debug)]
 pub(crate) struct Cache {
     shelves: RwLock<HashMap<String, Arc<Shelf>>>,
+    /// The built-in prefixes that have two parts.
     known: Vec<String>,
     revision: watch::Sender<i64>,
     /// Told when some reader waits for a revision that the cache has not reached.
@@ -192,8 +193,9 @@ pub(crate) struct Cache {
 impl Cache {
     /// An empty cache with a shelf for each of the built-in storage prefixes.
     pub(crate) fn new(prefixes: impl IntoIterator<Item = String>) -> Self {
-        let known: Vec<String> = prefixes.into_iter().collect();
+        let mut known: Vec<String> = prefixes.into_iter().collect();
         let shelves = known.iter().map(|p| (p.clone(), Arc::new(Shelf::new(0)))).collect();
+        known.retain(|prefix| prefix.contains('/'));
         Self {
             shelves: RwLock::new(shelves),
             known,
@@ -255,7 +257,9 @@ impl Cache {
             let (prefix, key) = self.place(std::str::from_utf8(&raw.key).ok()?)?;
             Some((prefix, key, raw))
         });
-        let placed: Vec<(&str, &str, &Raw)> = placed.collect();
+        let mut placed: Vec<(&str, &str, &Raw)> = placed.collect();
+        // A shelf is locked once, and its watchers are woken once.
+        placed.sort_by_key(|(prefix, ..)| *prefix);
         let mut touched: Vec<(Arc<Shelf>, i64)> = Vec::new();
         for of_shelf in placed.chunk_by(|a, b| a.0 == b.0) {
             let (prefix, _, last) = of_shelf[of_shelf.len() - 1];

@@ -1,5 +1,6 @@
 //! One object at one revision: its bytes with the revision spliced in, and what selectors ask of it.
 
+use std::borrow::Borrow;
 use std::sync::{Arc, OnceLock};
 
 use api::codec::text::{Keep, string_end};
@@ -101,9 +102,13 @@ impl Entry {
     }
 
     /// What selectors look at, of which `keep` has all: parsed once per entry, and kept.
-    pub(crate) fn view(&self, keep: &Keep, extract: impl FnOnce(&Value) -> Value) -> &Arc<Value> {
+    pub(crate) fn view<K: Borrow<Keep>>(
+        &self,
+        keep: impl FnOnce() -> K,
+        extract: impl FnOnce(&Value) -> Value,
+    ) -> &Arc<Value> {
         self.labels.get_or_init(|| {
-            let part = api::codec::json::parse(&keep.copy(&self.bytes));
+            let part = api::codec::json::parse(&keep().borrow().copy(&self.bytes));
             Arc::new(extract(&part.unwrap_or_default()))
         })
     }
@@ -116,7 +121,7 @@ pub(crate) fn splice_revision(json: &[u8], revision: i64) -> Bytes {
     let number = number.format(revision);
     let Some(brace) = metadata_brace(json) else { return Bytes::copy_from_slice(json) };
     let empty = json.get(brace + 1) == Some(&b'}');
-    let mut out = Vec::with_capacity(json.len() + 40);
+    let mut out = Vec::with_capacity(json.len() + number.len() + 20 + usize::from(!empty));
     out.extend_from_slice(&json[..=brace]);
     out.extend_from_slice(b"\"resourceVersion\":\"");
     out.extend_from_slice(number.as_bytes());
@@ -139,7 +144,7 @@ fn respliced(json: &[u8], revision: i64) -> Option<Bytes> {
 }
 
 /// The position of the `{` that opens the top-level member `metadata`.
-fn metadata_brace(json: &[u8]) -> Option<usize> {
+pub(crate) fn metadata_brace(json: &[u8]) -> Option<usize> {
     let (mut at, mut depth) = (0, 0_usize);
     while at < json.len() {
         match json[at] {

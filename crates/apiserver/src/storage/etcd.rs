@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use daemon::Channel;
+use daemon::{Channel, Context};
+use tonic::{Response, Status};
 use wire::etcdserverpb::kv_client::KvClient;
 use wire::etcdserverpb::lease_client::LeaseClient;
 use wire::etcdserverpb::watch_client::WatchClient;
@@ -12,10 +13,12 @@ use wire::etcdserverpb::{
     RangeResponse, RequestOp, TxnRequest, compare, request_op, response_op,
 };
 
+use super::batch::Batches;
+
 /// How long the store may take to answer before the client hears of it.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Answers may hold a page of large objects.
-const MESSAGE_BYTES_MAX: usize = 256 << 20;
+pub(super) const MESSAGE_BYTES_MAX: usize = 256 << 20;
 /// The key on which API servers agree who compacts, upstream's.
 const COMPACTED: &[u8] = b"compact_rev_key";
 /// What etcd allows in one transaction.
@@ -39,8 +42,8 @@ pub(crate) struct Page {
     pub(crate) revision: i64,
     /// In key order.
     pub(crate) items: Vec<Stored>,
-    /// Whether there is more behind the last item.
-    pub(crate) more: bool,
+    /// How many keys there are behind the last item.
+    pub(crate) more: i64,
 }
 
 /// Why the store did not do as asked.
@@ -63,8 +66,8 @@ pub(crate) enum StoreError {
     Unavailable(String),
 }
 
-impl From<tonic::Status> for StoreError {
-    fn from(status: tonic::Status) -> Self {
+impl From<Status> for StoreError {
+    fn from(status: Status) -> Self {
         let message = status.message();
         if message.contains("has been compacted") {
             Self::Compacted
@@ -112,15 +115,17 @@ pub(crate) struct Etcd {
     kv: KvClient<Channel>,
     watch: WatchClient<Channel>,
     lease: LeaseClient<Channel>,
+    batches: Batches,
 }
 
 impl Etcd {
     /// A client over `channel`.
-    pub(crate) fn new(channel: Channel) -> Self {
+    pub(crate) fn new(channel: Channel, ctx: &Context) -> Self {
         Self {
             kv: KvClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX),
             watch: WatchClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX),
-            lease: LeaseClient::new(channel),
+            lease: LeaseClient::new(channel.clone()),
+            batches: Batches::start(channel, ctx),
         }
     }
 
@@ -129,18 +134,9 @@ impl Etcd {
         self.watch.clone()
     }
 
-    async fn within<T>(
-        call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
-    ) -> Result<T, StoreError> {
-        match tokio::time::timeout(TIMEOUT, call).await {
-            Ok(answer) => Ok(answer?.into_inner()),
-            Err(_) => Err(StoreError::Unavailable("no answer in time".into())),
-        }
-    }
-
     async fn range(&self, request: RangeRequest) -> Result<RangeResponse, StoreError> {
         let mut kv = self.kv.clone();
-        Self::within(kv.range(request)).await
+        Ok(Box::pin(within(kv.range(request))).await?)
     }
 
     /// The value of one key, newest, or `None`; with the store's revision.
@@ -173,7 +169,7 @@ impl Etcd {
         Ok(Page {
             revision: at,
             items: answer.kvs.into_iter().map(stored).collect(),
-            more: answer.more,
+            more: if answer.more { (answer.count - limit).max(1) } else { 0 },
         })
     }
 
@@ -183,13 +179,18 @@ impl Etcd {
         expect: &[Expect],
         writes: Vec<Write>,
     ) -> Result<TxnEnd, StoreError> {
-        let request = TxnRequest {
+        let request = || TxnRequest {
             compare: expect.iter().map(unchanged).collect(),
-            success: writes.into_iter().map(operation).collect(),
+            success: writes.iter().cloned().map(operation).collect(),
             failure: expect.iter().map(|e| read(&e.key)).collect(),
         };
-        let mut kv = self.kv.clone();
-        let answer = Self::within(kv.txn(request)).await?;
+        let call = async {
+            match self.batches.txn(request()).await {
+                Some(said) => said.map(Response::new),
+                None => Box::pin(self.kv.clone().txn(request())).await,
+            }
+        };
+        let answer = within(call).await?;
         if answer.succeeded {
             return Ok(TxnEnd::Done(answer.header.unwrap_or_default().revision));
         }
@@ -221,7 +222,7 @@ impl Etcd {
             failure: vec![read(&key)],
         };
         let mut kv = self.kv.clone();
-        let answer = Self::within(kv.txn(request)).await?;
+        let answer = within(kv.txn(request)).await?;
         let now = answer.header.unwrap_or_default().revision;
         if !answer.succeeded {
             let taken = answer.responses.into_iter().find_map(|op| match op.response {
@@ -233,7 +234,7 @@ impl Etcd {
         if revision > 0 {
             let mut kv = self.kv.clone();
             let request = CompactionRequest { revision, physical: false };
-            match Self::within(kv.compact(request)).await {
+            match within(kv.compact(request)).await.map_err(StoreError::from) {
                 // Somebody else compacts as well.
                 Ok(_) | Err(StoreError::Compacted) => {}
                 Err(error) => return Err(error),
@@ -246,8 +247,16 @@ impl Etcd {
     pub(crate) async fn grant(&self, ttl_s: i64) -> Result<i64, StoreError> {
         let mut lease = self.lease.clone();
         let request = LeaseGrantRequest { ttl: ttl_s, id: 0 };
-        Ok(Self::within(lease.lease_grant(request)).await?.id)
+        Ok(Box::pin(within(lease.lease_grant(request))).await?.id)
     }
+}
+
+/// The answer to a call, if it comes in time.
+pub(super) async fn within<T>(
+    call: impl Future<Output = Result<Response<T>, Status>>,
+) -> Result<T, Status> {
+    let answer = tokio::time::timeout(TIMEOUT, call).await;
+    Ok(answer.map_err(|_| Status::deadline_exceeded("no answer in time"))??.into_inner())
 }
 
 fn stored(kv: wire::mvccpb::KeyValue) -> Stored {

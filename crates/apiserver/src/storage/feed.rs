@@ -181,7 +181,7 @@ async fn load(etcd: &Etcd, cache: &Cache) -> Result<i64, StoreError> {
         revision = page.revision;
         // Copies, so that no page stays in memory as a whole.
         items.extend(page.items.iter().map(|item| (item.key.to_vec(), Entry::of(item))));
-        let Some((last, _)) = items.last().filter(|_| page.more) else { break };
+        let Some((last, _)) = items.last().filter(|_| page.more > 0) else { break };
         start = [last.as_slice(), &[0]].concat().into();
     }
     cache.load(revision, items);

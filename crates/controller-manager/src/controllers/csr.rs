@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use auth::cluster::API_HOSTS;
 use auth::pki::Authority;
 use auth::request::CertificateRequest;
 use client::queue::Queue;
@@ -17,7 +18,7 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::certificates::v1::{
     CertificateSigningRequest, CertificateSigningRequestCondition,
 };
-use k8s_openapi::api::core::v1::{Endpoints, Node};
+use k8s_openapi::api::core::v1::{Endpoints, Node, Service};
 use parking_lot::RwLock;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
@@ -231,7 +232,7 @@ fn permission(request: &CertificateSigningRequest) -> Option<Asked<'_>> {
 }
 
 /// Whether a certificate for `host` lets `node` be nobody but itself: it is its name, or an address that it has said is its
-/// own, and that neither another node nor an API server has.
+/// own, and that neither another node nor an API server has. Names of Services are nobody's.
 fn owns(node: &str, host: &str, nodes: &[Node], servers: &Endpoints) -> bool {
     let has = |node: &&Node| {
         let addresses = node.status.iter().flat_map(|s| s.addresses.iter().flatten());
@@ -239,7 +240,18 @@ fn owns(node: &str, host: &str, nodes: &[Node], servers: &Endpoints) -> bool {
     };
     let holders: Vec<_> = nodes.iter().filter(has).map(|n| n.metadata.name.as_deref()).collect();
     let mut served = servers.subsets.iter().flatten().flat_map(|s| s.addresses.iter().flatten());
-    host == node || (holders == [Some(node)] && !served.any(|address| address.ip == host))
+    match host.parse::<std::net::IpAddr>() {
+        Ok(ip) => {
+            !ip.is_loopback()
+                && holders == [Some(node)]
+                && !served.any(|address| address.ip == host)
+        }
+        Err(_) => {
+            host == node
+                && !API_HOSTS.contains(&host)
+                && host.split('.').all(|label| label != "svc")
+        }
+    }
 }
 
 async fn all_owned(client: &Client, asked: &Asked<'_>) -> Result<bool, Error> {
@@ -249,7 +261,12 @@ async fn all_owned(client: &Client, asked: &Asked<'_>) -> Result<bool, Error> {
     let addresses = Scope { projection: vec!["status.addresses".to_owned()], ..Scope::default() };
     let (nodes, _) = client.list::<Node>(&addresses).await?;
     let servers = client.get::<Endpoints>("default", "kubernetes").await?;
-    Ok(asked.serves.iter().all(|host| owns(asked.node, host, &nodes, &servers)))
+    let front =
+        client.get::<Service>("default", "kubernetes").await?.spec.and_then(|spec| spec.cluster_ip);
+    Ok(asked
+        .serves
+        .iter()
+        .all(|host| Some(host) != front.as_ref() && owns(asked.node, host, &nodes, &servers)))
 }
 
 /// Approves a request if its author may have it; false where that cannot be said yet.
@@ -381,6 +398,9 @@ mod tests {
             ("new", "10.0.0.5", false),
         ] {
             assert_eq!(owns(name, host, &nodes, &servers), wanted, "{name} as {host}");
+        }
+        for name in ["kubernetes.default", "hook.system.svc", "127.0.0.1", "192.0.2.200"] {
+            assert!(!owns(name, name, &nodes, &servers), "a node that is called {name}");
         }
     }
 }

@@ -412,12 +412,10 @@ fn status(plan: Plan, seen: &Seen, by_node: &ByNode<'_>, hash: &str, now: Timest
         let Some(first) = pods.and_then(|pods| pods.first()) else { continue };
         current += 1;
         let min_ready_s = spec.min_ready_seconds.unwrap_or(0);
-        let pods = pods.into_iter().flatten();
-        let best = pods.clone().find(|p| is_ready(p)).unwrap_or(first);
-        ready += i32::from(is_ready(best));
-        available += i32::from(available_in(best, min_ready_s, now) == Some(0));
-        let of_now = if hash.is_empty() { false } else { pods.clone().any(|p| hash_of(p) == hash) };
-        updated += i32::from(of_now);
+        // The oldest stands for its node: one that is to replace it counts when it has.
+        ready += i32::from(is_ready(first));
+        available += i32::from(available_in(first, min_ready_s, now) == Some(0));
+        updated += i32::from(!hash.is_empty() && hash_of(first) == hash);
     }
     let some = |n: i32| if n == 0 { serde_json::Value::Null } else { json!(n) };
     plan.status(

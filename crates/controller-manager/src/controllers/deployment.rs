@@ -197,7 +197,7 @@ pub(crate) fn margins(spec: &DeploymentSpec) -> (i32, i32) {
     let wanted = spec.replicas.unwrap_or(1);
     let strategy = spec.strategy.as_ref();
     if strategy.and_then(|s| s.type_.as_deref()) == Some("Recreate") {
-        return (0, wanted);
+        return (0, 0);
     }
     let rolling = strategy.and_then(|s| s.rolling_update.as_ref());
     let share = |value: Option<&IntOrString>, up: bool| match value {
@@ -270,10 +270,12 @@ fn roll(plan: Plan, seen: &Seen, spec: &DeploymentSpec) -> Plan {
     let plan = number(plan, seen, new);
     let old: Vec<&Arc<ReplicaSet>> =
         seen.sets.iter().filter(|set| set.metadata.uid != new.metadata.uid).collect();
+    let complete = status::is_complete(deployment, new, &seen.sets);
+    let tidied = |plan| if complete { tidy(plan, &old, spec) } else { plan };
     if recreate {
         let plan = old.iter().fold(plan, |plan, set| resized(plan, seen, set, 0));
         let waiting = old.iter().any(|set| replicas(set) > 0) || seen.old_pods;
-        return if waiting { plan } else { resized(plan, seen, new, wanted) };
+        return if waiting { plan } else { tidied(resized(plan, seen, new, wanted)) };
     }
     let room = wanted + surge - total;
     let count = (replicas(new) + room.max(0)).min(wanted);
@@ -281,8 +283,7 @@ fn roll(plan: Plan, seen: &Seen, spec: &DeploymentSpec) -> Plan {
         return resized(plan, seen, new, count.min(wanted));
     }
     let plan = resized(plan, seen, new, replicas(new));
-    let plan = shrink(plan, seen, &old, new, wanted - unavailable, total);
-    if status::is_complete(deployment, new, &seen.sets) { tidy(plan, &old, spec) } else { plan }
+    tidied(shrink(plan, seen, &old, new, wanted - unavailable, total))
 }
 
 /// Takes pods from the old versions: first those that are not available, then as many as can be spared.

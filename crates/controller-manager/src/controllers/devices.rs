@@ -81,7 +81,7 @@ impl Controller for PodClaims {
     const NAME: &'static str = "resourceclaim";
     type Seen = SeenPod;
     const WAKES: &'static [Wake] = &[
-        Wake::own("Pod"),
+        Wake::own_if("Pod", |changed| changed.any_as().is_some_and(|pod| !claims(pod).is_empty())),
         Wake::owner_of("ResourceClaim"),
         Wake::keys("ResourceClaim", |cache, changed| {
             let pods = cache.find::<Pod>("resource-claim", &changed.key.to_string());

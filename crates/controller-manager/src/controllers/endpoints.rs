@@ -215,7 +215,9 @@ impl Controller for EndpointsObjects {
 
     fn reconcile(seen: &Seen, _: Timestamp) -> Plan {
         let service = &*seen.service;
-        if service.metadata.deletion_timestamp.is_some() {
+        let is_alias =
+            service.spec.as_ref().and_then(|spec| spec.type_.as_deref()) == Some("ExternalName");
+        if is_alias || service.metadata.deletion_timestamp.is_some() {
             return Plan::new();
         }
         let (subsets, cut) = subsets(seen);
@@ -318,6 +320,7 @@ fn subsets(seen: &Seen) -> (Vec<EndpointSubset>, bool) {
     let some = |list: Vec<EndpointAddress>| Some(list).filter(|l| !l.is_empty());
     let subsets = groups
         .into_iter()
+        .filter(|(ports, _)| !ports.is_empty() || headless(service))
         .map(|(ports, (ready, unready))| EndpointSubset {
             addresses: some(ready),
             not_ready_addresses: some(unready),

@@ -30,7 +30,12 @@ fn claim_name(pod: &Pod, volume: &str) -> String {
 impl Controller for EphemeralVolumes {
     const NAME: &'static str = "ephemeral-volume";
     type Seen = Seen;
-    const WAKES: &'static [Wake] = &[Wake::own("Pod"), Wake::owner_of("PersistentVolumeClaim")];
+    const WAKES: &'static [Wake] = &[
+        Wake::own_if("Pod", |changed| {
+            changed.any_as().is_some_and(|pod| volumes(pod).next().is_some())
+        }),
+        Wake::owner_of("PersistentVolumeClaim"),
+    ];
 
     fn observe(cache: &Cache, key: &Key) -> Option<Seen> {
         let pod = cache.at::<Pod>(key)?;

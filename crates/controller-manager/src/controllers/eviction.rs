@@ -9,7 +9,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod, Taint};
 use serde_json::json;
 
-use super::nodes::{evicting_taints, ready_status};
+use super::nodes::{evicting_taints, no_execute, ready_status};
 use crate::pods::{condition, disrupted};
 
 /// A pod and its node, with the taints that evict, each with the time since which it does.
@@ -18,6 +18,12 @@ pub struct SeenPod {
     pod: Arc<Pod>,
     node: Arc<Node>,
     taints: Vec<Taint>,
+}
+
+/// Index function: the name of a node that is lost or has taints that evict. No other means anything to its pods.
+pub fn troubled(node: &Node) -> Vec<String> {
+    let troubled = ready_status(node) == "Unknown" || no_execute(node).next().is_some();
+    node.metadata.name.iter().filter(|_| troubled).cloned().collect()
 }
 
 /// Evicts pods by taints.
@@ -45,7 +51,8 @@ impl Controller for PodEviction {
 
     fn observe(cache: &Cache, key: &Key) -> Option<SeenPod> {
         let pod = cache.at::<Pod>(key)?;
-        let node = cache.get::<Node>("", pod.spec.as_ref()?.node_name.as_deref()?)?;
+        let node =
+            cache.find::<Node>("troubled", pod.spec.as_ref()?.node_name.as_deref()?).pop()?;
         let taints = evicting_taints(&node);
         Some(SeenPod { pod, node, taints })
     }
@@ -82,6 +89,8 @@ impl Controller for PodEviction {
 /// Seconds for which the pod may stay; `None` for ever.
 fn stay_s(pod: &Pod, taints: &[Taint], now: Timestamp) -> Option<i64> {
     let tolerations = pod.spec.as_ref().and_then(|s| s.tolerations.as_deref()).unwrap_or_default();
+    let came = condition(pod, "PodScheduled").and_then(|c| c.last_transition_time.as_ref());
+    let came = came.or(pod.metadata.creation_timestamp.as_ref());
     let stays = taints.iter().filter_map(|taint| {
         let tolerated = tolerations.iter().filter(|t| tolerates(std::slice::from_ref(t), taint));
         let seconds: Vec<Option<i64>> = tolerated.map(|t| t.toleration_seconds).collect();
@@ -90,6 +99,7 @@ fn stay_s(pod: &Pod, taints: &[Taint], now: Timestamp) -> Option<i64> {
         }
         let shortest = seconds.into_iter().flatten().min()?;
         let since = taint.time_added.as_ref().map_or(now, |t| t.0);
+        let since = came.map_or(since, |came| since.max(came.0));
         Some((shortest - (now.as_second() - since.as_second())).max(0))
     });
     stays.min()

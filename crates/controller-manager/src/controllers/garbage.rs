@@ -39,11 +39,13 @@ const DEFINITIONS: &str = "customresourcedefinitions";
 /// How many of the objects that went are remembered.
 const GONE_MAX: usize = 20_000;
 /// Objects about which something is done at the same time.
-const SETTLED_AT_ONCE: usize = 16;
+const SETTLED_AT_ONCE: usize = 64;
 const RETRY_FIRST: Duration = Duration::from_millis(100);
 const RETRY_MOST: Duration = Duration::from_secs(30);
 /// Kinds that come and go by the thousand and own nothing.
-const IGNORED: [&str; 2] = ["events", "leases"];
+const IGNORED: [&str; 1] = ["events"];
+/// How long all others wait for a kind that cannot be listed.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The metadata that matters here.
 #[derive(Debug, Default, Deserialize)]
@@ -71,7 +73,7 @@ struct Partial {
 }
 
 /// One object.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq)]
 struct Node {
     kind: Arc<Kind>,
     key: Key,
@@ -135,6 +137,10 @@ impl Graph {
     }
 
     fn put(&mut self, uid: &str, node: Node) {
+        // Most changes of an object are none to us.
+        if self.nodes.get(uid) == Some(&node) {
+            return;
+        }
         self.unlink(uid);
         // An owner that it no longer has may have waited for just that.
         let before = self.nodes.get(uid).map(|old| old.owners.clone()).unwrap_or_default();
@@ -264,6 +270,14 @@ impl Graph {
         steps
     }
 
+    /// Takes those out of the work who leave orphans: with a kind that is not known, they would miss some, which would be deleted.
+    fn take_orphaning(&mut self) -> BTreeSet<String> {
+        let orphans = |uid: &String| self.nodes.get(uid).is_some_and(|node| node.waits_for(ORPHAN));
+        let taken;
+        (taken, self.dirty) = std::mem::take(&mut self.dirty).into_iter().partition(orphans);
+        taken
+    }
+
     /// The dependents that block it go first, then it goes.
     fn before(&self, uid: &str, node: &Node) -> Vec<Step> {
         let blocking = self
@@ -301,6 +315,7 @@ struct Shared {
 #[derive(Debug)]
 struct Followed {
     synced: Arc<AtomicBool>,
+    since: Instant,
     end: CancellationToken,
 }
 
@@ -345,12 +360,15 @@ pub async fn run(client: Client, ctx: Context, counted: Arc<Dirty>, leading: Can
                 shared.woken.notify_one();
             }
             () = shared.woken.notified() => {
-                let synced = |f: &Followed| f.synced.load(Ordering::Acquire);
+                let synced = |f: &Followed| f.synced.load(Ordering::Acquire) || f.since.elapsed() >= SYNC_TIMEOUT;
                 if !followed.values().all(synced) || followed.is_empty() {
                     continue;
                 }
                 if failed.is_empty() {
                     retry = Instant::now() + daemon::jitter(Duration::from_secs(1));
+                }
+                if !followed.values().all(|f| f.synced.load(Ordering::Acquire)) {
+                    failed.extend(shared.graph.lock().take_orphaning());
                 }
                 failed.extend(collect(&shared).await);
             }
@@ -386,7 +404,7 @@ fn follow(
                 synced: synced.clone(),
             };
             ctx.tasks.job(follower.run(end.clone()));
-            Followed { synced, end }
+            Followed { synced, since: Instant::now(), end }
         });
     }
 }
@@ -411,6 +429,7 @@ async fn collect(shared: &Shared) -> Vec<String> {
         let dirty = std::mem::take(&mut graph.dirty);
         dirty.into_iter().map(|uid| (graph.decide(&uid), uid)).map(|(s, uid)| (uid, s)).collect()
     };
+    let steps = steps.into_iter().filter(|(_, steps)| !steps.is_empty()).collect::<Vec<_>>();
     let settled = futures::stream::iter(steps).map(|(uid, steps)| settle(shared, uid, steps));
     settled.buffer_unordered(SETTLED_AT_ONCE).filter_map(std::future::ready).collect().await
 }
@@ -548,8 +567,10 @@ impl Follower {
                 }
                 graph.put(&object.uid, self.node(&object));
             }
+            if !graph.dirty.is_empty() {
+                self.shared.woken.notify_one();
+            }
             drop(graph);
-            self.shared.woken.notify_one();
             if self.kind.resource == DEFINITIONS {
                 self.shared.outdated.notify_one();
             }

@@ -75,7 +75,7 @@ impl PodRange {
 }
 
 /// How many nodes get their ranges by one decision.
-const DEALT_MAX: usize = 256;
+const DEALT_MAX: usize = 2048;
 
 /// Index function: the ranges of a node's pods, or empty while it has none.
 pub fn range_of(node: &Node) -> Vec<String> {
@@ -117,12 +117,11 @@ impl Controller for NodeRanges {
             return Some(SeenRanges { ranges, waiting: vec![node], taken, full: true });
         }
         let mut waiting = cache.find::<Node>("range", "");
-        waiting.sort_by(|a, b| a.metadata.name.cmp(&b.metadata.name));
         waiting.truncate(DEALT_MAX);
         if !waiting.iter().any(|other| other.metadata.name == node.metadata.name) {
             waiting.push(node);
         }
-        let taken = cache.list::<Node>().iter().flat_map(|node| range_of(node)).collect();
+        let taken = cache.values::<Node>("range").into_iter().collect();
         Some(SeenRanges { ranges, waiting, taken, full: false })
     }
 

@@ -525,7 +525,9 @@ impl<'a> Turn<'a> {
         let ends =
             statuses.filter_map(|c| c.state.as_ref()?.terminated.as_ref()?.finished_at.as_ref());
         let last = ends.map(|t| t.0).max();
-        let last = last.or_else(|| pod.metadata.deletion_timestamp.as_ref().map(|t| t.0));
+        let (meta, seconds) = (&pod.metadata, jiff::SignedDuration::from_secs);
+        let grace = seconds(meta.deletion_grace_period_seconds.unwrap_or(0));
+        let last = last.or_else(|| meta.deletion_timestamp.as_ref()?.0.checked_sub(grace).ok());
         let ready =
             crate::pods::condition(pod, "Ready").and_then(|c| c.last_transition_time.as_ref());
         let last = last.or_else(|| ready.map(|t| t.0));

@@ -150,7 +150,7 @@ pub(super) fn evicting_taints(node: &Node) -> Vec<Taint> {
     taints
 }
 
-fn no_execute(node: &Node) -> impl Iterator<Item = &Taint> {
+pub(super) fn no_execute(node: &Node) -> impl Iterator<Item = &Taint> {
     let taints = node.spec.as_ref().and_then(|s| s.taints.as_deref()).unwrap_or_default();
     taints.iter().filter(|taint| taint.effect == "NoExecute")
 }

@@ -17,7 +17,7 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use tokio_util::sync::CancellationToken;
 
 use super::nodes::{is_out_of_service, ready_status};
-use crate::pods::{disrupted, is_ended};
+use crate::pods::{disrupted, is_ended, node_of};
 
 /// How often pods are looked through. Only the cache is: nothing is asked of the API server.
 const PERIOD: Duration = Duration::from_secs(20);
@@ -27,6 +27,9 @@ const MISSING: SignedDuration = SignedDuration::from_secs(40);
 const ENDED_MAX: usize = 12_500;
 /// How many pods are collected at a time.
 const PODS_MAX: usize = 8;
+/// The values of [`stage_of`].
+const LEAVING: &str = "leaving";
+const ENDED: &str = "ended";
 
 /// Collects until `leading` ends.
 pub async fn run(
@@ -46,7 +49,7 @@ pub async fn run(
             continue;
         }
         let now = ctx.clock.now();
-        let (pods, nodes) = (cache.list::<Pod>(), cache.list::<Node>());
+        let (pods, nodes) = suspects(&cache);
         let mut gone = BTreeSet::new();
         for name in missed(&mut missing, &pods, &nodes, now) {
             // Asked of the server as well: what follows cannot be taken back.
@@ -65,8 +68,26 @@ pub async fn run(
     }
 }
 
-fn node_of(pod: &Pod) -> &str {
-    pod.spec.as_ref().and_then(|s| s.node_name.as_deref()).unwrap_or_default()
+/// Index function: whether a pod is being deleted, or has ended.
+pub fn stage_of(pod: &Pod) -> Vec<String> {
+    let leaving = pod.metadata.deletion_timestamp.is_some().then_some(LEAVING);
+    leaving.or(is_ended(pod).then_some(ENDED)).into_iter().map(str::to_owned).collect()
+}
+
+/// The pods that may have to be collected, and their nodes. Of most there is no need to know more than the indexes say.
+fn suspects(cache: &Cache) -> (Vec<Arc<Pod>>, Vec<Arc<Node>>) {
+    let mut pods = cache.find::<Pod>("stage", LEAVING);
+    if cache.count_at::<Pod>("stage", ENDED) > ENDED_MAX {
+        pods.extend(cache.find("stage", ENDED));
+    }
+    let there: BTreeSet<String> = cache.keys("Node").into_iter().map(|key| key.name).collect();
+    for node in cache.values::<Pod>("node").iter().filter(|node| !there.contains(*node)) {
+        pods.extend(cache.find("node", node));
+    }
+    pods.sort_by(|a, b| a.metadata.uid.cmp(&b.metadata.uid));
+    pods.dedup_by(|a, b| a.metadata.uid == b.metadata.uid);
+    let nodes = pods.iter().filter_map(|pod| cache.get("", node_of(pod))).collect();
+    (pods, nodes)
 }
 
 /// Nodes that pods name and that have been missing for long enough; `missing` remembers since when.
@@ -122,7 +143,10 @@ fn collect(
             });
             plans.push(finish(pod, fail));
         } else if terminating && node.is_empty() {
-            plans.push(finish(pod, None));
+            // Or a Job would wait for its end for ever.
+            let fail =
+                fails(pod).map(|phase| Action::status(&**pod, serde_json::json!({"phase": phase})));
+            plans.push(finish(pod, fail));
         } else if is_ended(pod) && !terminating {
             ended.push(pod);
         }
@@ -202,6 +226,7 @@ mod tests {
                 "delete pods ns/a",
                 "patch pods/status ns/b",
                 "delete pods ns/b",
+                "status pods ns/d",
                 "delete pods ns/d"
             ]
         );

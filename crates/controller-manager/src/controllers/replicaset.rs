@@ -171,14 +171,16 @@ impl Wanted<'_> {
         if owner.metadata().deletion_timestamp.is_none() {
             let have = active.len() + orphans.len();
             let missing = wanted.saturating_sub(have).min(BURST_PODS);
-            plan = plan.each(0..missing, |_| {
-                Action::create(&self.pod(owner))
+            if missing > 0 {
+                let create = Action::create(&self.pod(owner))
                     .announce(owner, "SuccessfulCreate", "Created pod: {}")
-                    .or_warn("FailedCreate", "Error creating: {}")
-            });
-            let mut ranked = active.clone();
-            rank_for_deletion(&mut ranked);
-            let extra = have.saturating_sub(wanted).min(BURST_PODS);
+                    .or_warn("FailedCreate", "Error creating: {}");
+                plan.actions.extend(std::iter::repeat_n(create, missing));
+            }
+            let (mut ranked, extra) = (active, have.saturating_sub(wanted).min(BURST_PODS));
+            if extra > 0 {
+                rank_for_deletion(&mut ranked);
+            }
             plan = plan.each(ranked.into_iter().take(extra), |pod| {
                 Action::delete(pod).announce(owner, "SuccessfulDelete", "Deleted pod: {}")
             });

@@ -267,7 +267,13 @@ impl<'a> Turn<'a> {
                 }
                 None => {
                     // One of a revision that it should not have any more would block the way back: it goes.
+                    // But a revision that does not come up gets no more of those that did.
+                    let stuck = self
+                        .pods
+                        .iter()
+                        .any(|p| hash_of(p) == self.update.0 && self.wait(p).is_none());
                     let stale = self.rolls()
+                        && !(stuck && hash_of(pod) == self.current.0)
                         && !leaving
                         && number >= self.first_updated()
                         && hash_of(pod) != self.update.0;

@@ -7,28 +7,28 @@ use serde_json::Value;
 
 use crate::images::full_name;
 
-/// User and password for the registry of `image`, from the secret that names the longest part of
-/// its path.
+/// A user and its password.
+pub type Login = (String, String);
+
+/// The logins for the registry of `image` in the order to try them: those first that name more of its path.
 #[must_use]
-pub fn login(image: &str, secrets: &[Secret]) -> Option<(String, String)> {
-    best(image, secrets.iter().flat_map(registries))
+pub fn logins(image: &str, secrets: &[Secret]) -> Vec<Login> {
+    ranked(image, secrets.iter().flat_map(registries))
 }
 
-/// The same from the file in which `docker login` and `podman login` keep what they were told.
+/// The first of these from the file in which `docker login` and `podman login` keep what they were told.
 #[must_use]
-pub fn login_of_file(image: &str, file: &[u8]) -> Option<(String, String)> {
+pub fn login_of_file(image: &str, file: &[u8]) -> Option<Login> {
     let file: Value = serde_json::from_slice(file).ok()?;
-    best(image, places(file["auths"].clone()))
+    ranked(image, places(file["auths"].clone())).into_iter().next()
 }
 
-fn best(
-    image: &str,
-    entries: impl IntoIterator<Item = (String, Value)>,
-) -> Option<(String, String)> {
+fn ranked(image: &str, entries: impl IntoIterator<Item = (String, Value)>) -> Vec<Login> {
     let image = full_name(image);
-    let matching = entries.into_iter().filter(|(place, _)| covers(place, &image));
-    let (_, entry) = matching.max_by_key(|(place, _)| place.len())?;
-    credentials(&entry)
+    let mut matching: Vec<_> =
+        entries.into_iter().filter(|(place, _)| covers(place, &image)).collect();
+    matching.sort_by_key(|(place, _)| std::cmp::Reverse(place.len()));
+    matching.iter().filter_map(|(_, entry)| credentials(entry)).collect()
 }
 
 /// The registries a secret is for, each with what is known of it.
@@ -54,11 +54,21 @@ fn plain(place: &str) -> String {
     if place == "index.docker.io" { "docker.io".to_owned() } else { place.to_owned() }
 }
 
+/// A `*` stands for anything within one label of the host.
 fn covers(place: &str, image: &str) -> bool {
-    image.strip_prefix(place).is_some_and(|rest| rest.starts_with('/'))
+    let [(pattern, prefix), (host, path)] =
+        [place, image].map(|text| text.split_at(text.find('/').unwrap_or(text.len())));
+    let [wanted, labels] = [pattern, host].map(|host| host.split_inclusive(['.', ':']));
+    let fits = |(wanted, label): (&str, &str)| match wanted.split_once('*') {
+        Some((head, tail)) => label.strip_prefix(head).is_some_and(|rest| rest.ends_with(tail)),
+        None => wanted == label,
+    };
+    wanted.clone().count() == labels.clone().count()
+        && wanted.zip(labels).all(fits)
+        && path.strip_prefix(prefix).is_some_and(|rest| rest.starts_with(['/', ':', '@']))
 }
 
-fn credentials(entry: &Value) -> Option<(String, String)> {
+fn credentials(entry: &Value) -> Option<Login> {
     let text = |key: &str| entry[key].as_str().filter(|text| !text.is_empty()).map(str::to_owned);
     if let Some(pair) = text("username").zip(text("password")) {
         return Some(pair);
@@ -86,10 +96,13 @@ mod tests {
         assert_eq!(kept, Some(("ann".to_owned(), "two:parts".to_owned())));
         let data = [(".dockerconfigjson".to_owned(), ByteString(file.into_bytes()))];
         let secret = Secret { data: Some(data.into()), ..Secret::default() };
-        let of = |image: &str| login(image, std::slice::from_ref(&secret)).map(|(user, _)| user);
+        let of = |image: &str| {
+            logins(image, std::slice::from_ref(&secret)).into_iter().next().map(|(user, _)| user)
+        };
         assert_eq!(of("busybox").as_deref(), Some("u"));
         assert_eq!(of("r.example/team/a:1").as_deref(), Some("ann"));
         assert_eq!(of("r.example/other/a:1").as_deref(), Some("r"));
         assert_eq!(of("r.example.org/a:1"), None);
+        assert!(covers("*.example/a", "r.example/a:1") && !covers("*.example", "r.s.example/a:1"));
     }
 }

@@ -192,6 +192,8 @@ pub struct Mount {
     pub read_only: bool,
     /// Nor can what is mounted below it.
     pub recursive: bool,
+    /// Its files get the pod's label, where there is SELinux.
+    pub relabel: bool,
     /// See the type.
     pub propagation: Propagation,
 }
@@ -246,6 +248,8 @@ pub struct Security {
     pub seccomp: Profile,
     /// AppArmor's profile; the runtime's choice where none is named.
     pub apparmor: Option<Profile>,
+    /// SELinux's user, role, type and level; the runtime's choice where one is empty.
+    pub selinux: Option<[String; 4]>,
     /// Paths of /proc that are hidden.
     pub masked_paths: Vec<String>,
     /// Paths of /proc that cannot be written.
@@ -378,7 +382,8 @@ pub fn sandbox(pod: &Pod, node: &NodeFacts, attempt: u32) -> SandboxWish {
             group: context.run_as_group,
             groups: pod_groups(&context),
             strict_groups: wants_strict_groups(Some(&context)),
-            privileged: spec.containers.iter().any(|c| privileged(c) == Some(true)),
+            privileged: super::containers(&spec).any(|(_, c)| privileged(c) == Some(true)),
+            selinux: context.se_linux_options.as_ref().map(selinux),
             seccomp: Profile::RuntimeDefault,
             ..Security::default()
         },
@@ -537,6 +542,7 @@ fn security(
         drop_capabilities: capabilities.drop.unwrap_or_default(),
         seccomp: seccomp(&own, &of_pod),
         apparmor: apparmor(&own, &of_pod),
+        selinux: own.se_linux_options.as_ref().or(of_pod.se_linux_options.as_ref()).map(selinux),
         masked_paths: paths(MASKED_PATHS),
         read_only_paths: paths(READ_ONLY_PATHS),
     })
@@ -581,6 +587,11 @@ fn seccomp(own: &SecurityContext, of_pod: &PodSecurityContext) -> Profile {
         }
         _ => Profile::Unconfined,
     }
+}
+
+fn selinux(label: &k8s_openapi::api::core::v1::SELinuxOptions) -> [String; 4] {
+    [&label.user, &label.role, &label.type_, &label.level]
+        .map(|part| part.clone().unwrap_or_default())
 }
 
 fn apparmor(own: &SecurityContext, of_pod: &PodSecurityContext) -> Option<Profile> {

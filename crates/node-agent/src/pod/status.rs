@@ -9,16 +9,16 @@ mod containers;
 pub use change::{change, resized};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
-    Container as ContainerSpec, ContainerState, ContainerStateTerminated, ContainerStatus, HostIP,
-    Pod, PodIP, PodSpec, PodStatus,
+    ContainerState, ContainerStateTerminated, ContainerStatus, HostIP, Pod, PodIP, PodSpec,
+    PodStatus,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::resources::qos;
+use super::restart::{Anew, restarts};
 use super::spec::NodeFacts;
 use super::{
     Container, Local, Role, RuntimePod, State, containers, ephemeral_containers, host_network,
-    restart_policy,
 };
 
 const LOST: &str = "The container could not be located when the pod was terminated";
@@ -36,7 +36,7 @@ pub fn status(
     // Nothing of it runs, nor will again.
     let ended = pod.metadata.deletion_timestamp.is_some() && !seen.running();
     let Some(spec) = &pod.spec else { return old };
-    let look = Look { pod, spec, seen, local, node, now };
+    let look = Look { pod, spec, seen, anew: Anew::of(spec, seen), local, node, now };
     let statuses: Vec<(Role, ContainerStatus)> =
         containers(spec).map(|(role, c)| (role, look.container(role, c))).collect();
     let mut phase = look.phase(&statuses, ended);
@@ -132,33 +132,11 @@ fn is_final(phase: &str) -> bool {
     matches!(phase, "Succeeded" | "Failed")
 }
 
-/// Whether a container that ended with `exit_code` is to be started again: by its own rules, by its own policy, by the
-/// pod's.
-#[must_use]
-pub fn restarts(spec: &PodSpec, role: Role, container: &ContainerSpec, exit_code: i32) -> bool {
-    let rules = container.restart_policy_rules.iter().flatten().filter(|r| r.action == "Restart");
-    let ruled = rules.filter_map(|rule| rule.exit_codes.as_ref()).any(|codes| {
-        let named = codes.values.iter().flatten().any(|code| *code == exit_code);
-        named == (codes.operator == "In")
-    });
-    if ruled && !(role == Role::Init && exit_code == 0) {
-        return true;
-    }
-    let own = container.restart_policy.as_deref();
-    match (role, own.unwrap_or_else(|| restart_policy(spec))) {
-        (Role::Sidecar, _) => true,
-        // An init container is done once it has succeeded, whatever the policy.
-        (Role::Init, "Always" | "OnFailure") => exit_code != 0,
-        (Role::App, "Always") => true,
-        (Role::App, "OnFailure") => exit_code != 0,
-        _ => false,
-    }
-}
-
 struct Look<'a> {
     pod: &'a Pod,
     spec: &'a PodSpec,
     seen: &'a RuntimePod,
+    anew: Anew<'a>,
     local: &'a Local,
     node: &'a NodeFacts,
     now: Timestamp,
@@ -167,7 +145,10 @@ struct Look<'a> {
 impl Look<'_> {
     /// Whether a container has ended for good.
     fn is_over(&self, name: &str) -> bool {
-        let run = self.seen.latest(name).filter(|run| run.state == State::Exited);
+        let run = self
+            .seen
+            .latest(name)
+            .filter(|run| run.state == State::Exited && self.anew.counts(run));
         let spec = containers(self.spec).find(|(_, c)| c.name == name);
         let over = |(run, (role, c)): (&Container, _)| !restarts(self.spec, role, c, run.exit_code);
         run.zip(spec).is_some_and(over)

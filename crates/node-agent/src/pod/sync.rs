@@ -5,8 +5,8 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod, PodSpec};
 
 use super::resources::limits;
+use super::restart::{Anew, finished, restarts};
 use super::spec::{fingerprint, grace_s};
-use super::status::restarts;
 use super::{
     Container, Local, Role, RuntimePod, Sandbox, State, containers, ephemeral_containers,
     host_network,
@@ -92,6 +92,8 @@ pub enum Why {
     Resized,
     /// Its sandbox is gone.
     Sandbox,
+    /// The pod begins anew.
+    Anew,
 }
 
 /// What to do, and when to look again though nothing has happened.
@@ -132,7 +134,11 @@ pub fn sync(pod: &Pod, seen: &RuntimePod, local: &Local, now: Timestamp) -> Outc
         return outcome;
     }
     outcome.is_over = false;
+    let anew = &Anew::of(spec, seen);
     match seen.sandboxes.first().filter(|s| usable(pod, s)) {
+        Some(_) if anew.in_the_way(seen).next().is_some() => {
+            anew.in_the_way(seen).for_each(|run| stop(run, 0, Why::Anew, local, now, &mut outcome));
+        }
         Some(sandbox) => {
             let mut progress = Progress {
                 spec,
@@ -140,13 +146,14 @@ pub fn sync(pod: &Pod, seen: &RuntimePod, local: &Local, now: Timestamp) -> Outc
                 local,
                 now,
                 sandbox,
+                anew,
                 resizes: Vec::new(),
                 outcome: &mut outcome,
             };
             progress.containers();
             // Last, since the kernel may refuse them for some time.
             let resizes = progress.resizes;
-            tidy(seen, &mut outcome);
+            tidy(seen, anew, &mut outcome);
             outcome.steps.extend(resizes);
         }
         None => new_sandbox(spec, seen, local, now, &mut outcome),
@@ -186,23 +193,9 @@ pub fn time_left(pod: &Pod, local: &Local, now: Timestamp) -> Option<SignedDurat
 }
 
 /// Whether the pod has reached its end, by what was reported.
-fn ended(pod: &Pod) -> bool {
+pub(crate) fn ended(pod: &Pod) -> bool {
     let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
     matches!(phase, Some("Succeeded" | "Failed"))
-}
-
-/// Whether all of a pod's work is done, well or not.
-#[must_use]
-pub fn finished(spec: &PodSpec, seen: &RuntimePod) -> bool {
-    let over = |role, container: &ContainerSpec| {
-        let run = seen.latest(&container.name).filter(|run| run.state == State::Exited);
-        run.is_some_and(|run| !restarts(spec, role, container, run.exit_code))
-    };
-    let failed_init = containers(spec).any(|(role, c)| {
-        let failed = seen.latest(&c.name).is_some_and(|run| run.exit_code != 0);
-        role == Role::Init && failed && over(role, c)
-    });
-    failed_init || spec.containers.iter().all(|c| over(Role::App, c))
 }
 
 fn usable(pod: &Pod, sandbox: &Sandbox) -> bool {
@@ -282,10 +275,10 @@ fn new_sandbox(
 }
 
 /// Forgets runs and sandboxes that are of no more use.
-fn tidy(seen: &RuntimePod, outcome: &mut Outcome) {
+fn tidy(seen: &RuntimePod, anew: &Anew<'_>, outcome: &mut Outcome) {
     for (i, run) in seen.containers.iter().enumerate() {
         let newer = seen.containers[..i].iter().filter(|other| other.name == run.name).count();
-        if newer >= RUNS_KEPT && run.state != State::Running {
+        if newer >= RUNS_KEPT && run.state != State::Running && !anew.needs(run) {
             outcome.steps.push(Step::RemoveContainer { id: run.id.clone() });
         }
     }
@@ -302,6 +295,7 @@ struct Progress<'a> {
     local: &'a Local,
     now: Timestamp,
     sandbox: &'a Sandbox,
+    anew: &'a Anew<'a>,
     resizes: Vec<Step>,
     outcome: &'a mut Outcome,
 }
@@ -353,7 +347,9 @@ impl Progress<'_> {
 
     /// The latest run in the present sandbox.
     fn here(&self, name: &str) -> Option<&Container> {
-        self.seen.latest(name).filter(|run| run.sandbox_id == self.sandbox.id)
+        self.seen
+            .latest(name)
+            .filter(|run| run.sandbox_id == self.sandbox.id && self.anew.counts(run))
     }
 
     /// Brings an init container on; true when it has done its work.
@@ -419,7 +415,8 @@ impl Progress<'_> {
         if let Some(wait) = held.map(|at| at.duration_since(self.now)).filter(|w| w.is_positive()) {
             return self.outcome.soonest(wait);
         }
-        let crashed = run.and_then(|run| run.finished_at);
+        let cause = self.anew.cause.filter(|cause| cause.name == container.name);
+        let crashed = run.or(cause).and_then(|run| run.finished_at);
         let backoff = self.local.backoff.get(&container.name);
         if let Some(wait) = backoff.zip(crashed).and_then(|(b, at)| b.left(at, self.now)) {
             return self.outcome.soonest(wait);
@@ -670,5 +667,42 @@ mod tests {
         let exited = |attempt| run("x", State::Exited, 1, attempt);
         let many = seen(vec![run("x", State::Running, 0, 3), exited(2), exited(1), exited(0)]);
         assert_eq!(steps(&pod, &many, &Local::default()), "remove x-1, remove x-0");
+    }
+
+    #[test]
+    fn a_rule_begins_the_whole_pod_anew() {
+        let mut pod = pod(&["a", "side"], &["x"], "Never");
+        let rules = serde_json::json!([{"action": "RestartAllContainers", "exitCodes": {"operator": "NotIn", "values": [0]}}]);
+        let init = pod.spec.as_mut().unwrap().init_containers.as_mut().unwrap();
+        init[1].restart_policy_rules = serde_json::from_value(rules).unwrap();
+        let mut runs = seen(Vec::new());
+        // Each second a container is started or ends with a code, and something follows.
+        let story = [
+            ("a", None, ""),
+            ("a", Some(0), "start side 0"),
+            ("side", None, "start x 0"),
+            ("x", None, ""),
+            ("side", Some(1), "stop x-0 0s Anew"),
+            ("x", Some(137), "start a 1"),
+            ("a", None, ""),
+            ("a", Some(0), "start side 1"),
+            ("side", None, "start x 1"),
+            ("x", None, ""),
+            ("x", Some(0), "stop side-1 30s Ending"),
+            ("side", Some(143), "stop-sandbox s"),
+        ];
+        for ((name, end, next), second) in story.into_iter().zip(0..) {
+            match (end, runs.containers.iter_mut().find(|run| run.name == name)) {
+                (Some(code), Some(run)) => {
+                    (run.state, run.exit_code, run.finished_at) =
+                        (State::Exited, code, Some(at(second)))
+                }
+                (_, last) => {
+                    let new = run(name, State::Running, 0, last.map_or(0, |run| run.attempt + 1));
+                    runs.containers.insert(0, Container { created_at: at(second), ..new });
+                }
+            }
+            assert_eq!(steps(&pod, &runs, &Local::default()), next, "second {second}");
+        }
     }
 }

@@ -39,7 +39,8 @@ pub(super) fn container(status: cri::ContainerStatus) -> Container {
     };
     let note = |key: &str| status.annotations.get(key).cloned().unwrap_or_default();
     let message_path = note(MESSAGE_PATH);
-    let termination_file = status.mounts.iter().find(|m| m.container_path == message_path);
+    // Ours comes after those that the pod has chosen.
+    let termination_file = status.mounts.iter().rfind(|m| m.container_path == message_path);
     let metadata = status.metadata.clone().unwrap_or_default();
     Container {
         name: status.labels.get(CONTAINER_NAME).cloned().unwrap_or(metadata.name),
@@ -145,6 +146,7 @@ pub(super) fn sandbox_config(wish: &SandboxWish) -> cri::PodSandboxConfig {
         run_as_group: wish.security.user.and(wish.security.group).map(int),
         supplemental_groups: wish.security.groups.clone(),
         privileged: wish.security.privileged,
+        selinux_options: selinux(&wish.security),
         seccomp: profile(&wish.security.seccomp),
         supplemental_groups_policy: policy(&wish.security),
         ..Default::default()
@@ -239,8 +241,13 @@ fn mount(mount: &Mount, of: &SandboxWish) -> cri::Mount {
         propagation: propagation.into(),
         uid_mappings: users(of),
         gid_mappings: users(of),
-        ..Default::default()
+        selinux_relabel: mount.relabel,
     }
+}
+
+fn selinux(security: &Security) -> Option<cri::SeLinuxOption> {
+    let [user, role, r#type, level] = security.selinux.clone()?;
+    Some(cri::SeLinuxOption { user, role, r#type, level })
 }
 
 fn security(wish: &ContainerWish, of: &SandboxWish) -> cri::LinuxContainerSecurityContext {
@@ -260,7 +267,11 @@ fn security(wish: &ContainerWish, of: &SandboxWish) -> cri::LinuxContainerSecuri
             None => namespaces(of),
         }),
         run_as_user: security.user.map(int),
-        run_as_group: security.user.and(security.group).map(int),
+        run_as_group: security
+            .group
+            .filter(|_| security.user.is_some() || !security.user_name.is_empty())
+            .map(int),
+        selinux_options: selinux(security),
         run_as_username: security.user_name.clone(),
         readonly_rootfs: security.read_only_root,
         supplemental_groups: security.groups.clone(),

@@ -10,6 +10,7 @@ use prost::Message;
 
 use super::{CALL_TIMEOUT, Error, Result, Runtime, gone_is_fine};
 use crate::images::ours;
+use crate::pod::End;
 
 /// Something that happened in the runtime.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,6 +19,8 @@ pub enum Event {
     Exit {
         /// Its id.
         container: String,
+        /// How it has.
+        end: End,
     },
     /// The kernel killed something of a container for want of memory.
     Oom {
@@ -89,7 +92,9 @@ fn event(envelope: &containerd_client::types::Envelope) -> Option<Event> {
             let exit = containerd_client::events::TaskExit::decode(any.value.as_slice()).ok()?;
             // The end of an exec carries the exec's id.
             let main = exit.id == exit.container_id;
-            main.then_some(Event::Exit { container: exit.container_id })
+            let at = exit.exited_at.and_then(|at| jiff::Timestamp::new(at.seconds, at.nanos).ok());
+            let end = End { exit_code: exit.exit_status.cast_signed(), at };
+            main.then_some(Event::Exit { container: exit.container_id, end })
         }
         "/tasks/oom" => {
             let oom = containerd_client::events::TaskOom::decode(any.value.as_slice()).ok()?;

@@ -28,12 +28,20 @@ pub struct File {
 /// Files by their path below the directory.
 pub type Files = BTreeMap<String, File>;
 
+/// Whether a whole set of files was ever written to `dir`.
+#[must_use]
+pub fn is_filled(dir: &Path) -> bool {
+    dir.join(DATA).exists()
+}
+
 /// Makes `dir` hold exactly `files`; `group` may read them. `stamp` names the new set, and is not
 /// used when the files are there already. Whether anything changed.
 ///
 /// # Errors
 /// When a path leads out of the directory, or the disk refuses.
 pub fn write(dir: &Path, files: &Files, group: Option<u32>, stamp: &str) -> io::Result<bool> {
+    let plain = |path: &str| path.trim_start_matches("./").to_owned();
+    let files: &Files = &files.iter().map(|(path, file)| (plain(path), file.clone())).collect();
     for path in files.keys() {
         let inside = Path::new(path).components().all(|part| matches!(part, Component::Normal(_)));
         if !inside || path.is_empty() || path.starts_with("..") {

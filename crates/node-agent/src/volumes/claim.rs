@@ -2,11 +2,12 @@
 
 use std::fs;
 use std::io;
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _, chown, lchown};
 use std::path::{Path, PathBuf};
 
 use client::{Client, Error};
 use k8s_openapi::api::core::v1::{Container, PersistentVolume, PersistentVolumeClaim, Pod, Volume};
+use nix::fcntl::OFlag;
 
 use super::fill::Kind;
 use crate::pod::{containers, name, namespace, uid};
@@ -112,7 +113,8 @@ pub(super) fn behind(volume: &PersistentVolume) -> Result<Kind, String> {
 pub(super) fn local(path: &str, ours: bool) -> io::Result<PathBuf> {
     let at = PathBuf::from(path);
     if ours && !at.exists() {
-        fs::create_dir_all(&at)?;
+        // Users of the machine cannot find it.
+        fs::DirBuilder::new().recursive(true).mode(0o711).create(&at)?;
         // Whoever the pod runs as may write.
         fs::set_permissions(&at, fs::Permissions::from_mode(0o777))?;
     }
@@ -128,28 +130,41 @@ pub(super) fn give(at: &Path, group: u32, pod: &Pod) -> io::Result<()> {
     let policy = context.and_then(|context| context.fs_group_change_policy.as_deref());
     let found = fs::metadata(at)?;
     let given = found.gid() == group && found.mode() & FOR_GROUP == FOR_GROUP;
-    if given && policy == Some("OnRootMismatch") { Ok(()) } else { give_all(at, group) }
+    if given && policy == Some("OnRootMismatch") {
+        Ok(())
+    } else {
+        give_all(&at.canonicalize()?, group, 0)
+    }
 }
 
 /// What a group may do with a directory that it has; what is made in it is the group's too.
 const FOR_GROUP: u32 = 0o2070;
+const DEPTH_MAX: usize = 256;
 
 /// Gives `at` to a group after everything below it: only then is all done.
-fn give_all(at: &Path, group: u32) -> io::Result<()> {
-    let found = fs::symlink_metadata(at)?;
+///
+/// Each file is held while it is worked on, and reached by its descriptor: another pod could put a link in its place.
+fn give_all(at: &Path, group: u32, depth: usize) -> io::Result<()> {
+    if depth > DEPTH_MAX {
+        return Err(io::Error::other(format!("directories are nested deeper than {DEPTH_MAX}")));
+    }
+    let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
+    let held = fs::File::from(nix::fcntl::open(at, flags, nix::sys::stat::Mode::empty())?);
+    let found = held.metadata()?;
+    if found.is_symlink() {
+        return lchown(at, None, Some(group));
+    }
+    let at = &super::open::path_of(&held);
     if found.is_dir() {
         for entry in fs::read_dir(at)? {
-            match give_all(&entry?.path(), group) {
+            match give_all(&entry?.path(), group, depth + 1) {
                 // Another pod works with the volume, and removed it just now.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 given => given?,
             }
         }
     }
-    lchown(at, None, Some(group))?;
-    if found.is_symlink() {
-        return Ok(());
-    }
+    chown(at, None, Some(group))?;
     let more = if found.is_dir() { FOR_GROUP } else { 0o060 };
     fs::set_permissions(at, fs::Permissions::from_mode(found.mode() | more))
 }

@@ -38,8 +38,8 @@ pub fn env_files(
 }
 
 fn read(volume: &Path, path: &str) -> io::Result<Option<String>> {
-    // A pipe must not keep us waiting.
-    let file = match inside(&File::open(volume)?, Path::new(path), OFlag::O_NONBLOCK) {
+    // A pipe or a device must not even be opened.
+    let file = match inside(&File::open(volume)?, Path::new(path), OFlag::O_PATH) {
         Ok(file) => File::from(file),
         Err(Errno::ENOENT) => return Ok(None),
         Err(error) => return Err(error.into()),
@@ -49,8 +49,13 @@ fn read(volume: &Path, path: &str) -> io::Result<Option<String>> {
         return Err(io::Error::other(format!("is no file of at most {FILE_BYTES_MAX} bytes")));
     }
     let mut text = String::new();
-    file.take(FILE_BYTES_MAX).read_to_string(&mut text)?;
+    File::open(path_of(&file))?.take(FILE_BYTES_MAX).read_to_string(&mut text)?;
     Ok(Some(text))
+}
+
+/// A path that leads to an open file, whatever becomes of its name.
+pub(super) fn path_of(file: &File) -> PathBuf {
+    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }
 
 fn inside(volume: &File, path: &Path, flags: OFlag) -> nix::Result<OwnedFd> {
@@ -63,7 +68,10 @@ fn inside(volume: &File, path: &Path, flags: OFlag) -> nix::Result<OwnedFd> {
 /// # Errors
 /// When the path is no relative one, or leads out of the volume.
 pub(super) fn sub_path(volume: &Path, below: &str, given: bool) -> Result<OwnedFd, String> {
-    if !Path::new(below).components().all(|part| matches!(part, Component::Normal(_))) {
+    if !Path::new(below)
+        .components()
+        .all(|part| matches!(part, Component::Normal(_) | Component::CurDir))
+    {
         return Err(format!("subPath {below:?} must be a relative path without \"..\""));
     }
     let failed = |error: Errno| match error {
@@ -120,8 +128,7 @@ pub(super) fn mount_at(found: OwnedFd, place: &Path) -> io::Result<()> {
         io::ErrorKind::AlreadyExists => Ok(()),
         _ => Err(error),
     })?;
-    let source = format!("/proc/self/fd/{}", found.as_raw_fd());
-    mount(Some(source.as_str()), place, None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
+    mount(Some(&path_of(&found)), place, None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
     Ok(())
 }
 

@@ -90,6 +90,7 @@ async fn reclaim(client: &Client, volume: &PersistentVolume, ctx: &Context) -> R
 }
 
 fn remove(path: &Path) -> io::Result<()> {
+    crate::containerd::unmount_below(path).map_err(io::Error::other)?;
     match std::fs::remove_dir_all(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),

@@ -93,6 +93,12 @@ pub(super) fn look_up(set: &Set, register: u32, to: Option<u32>) -> Expr {
     Expr { text: Some((sys::NFTNL_EXPR_LOOKUP_SET, set.name.clone())), ..expr(c"lookup", &numbers) }
 }
 
+/// Goes through another chain, and on behind this rule if nothing is decided there.
+pub(super) fn jump(chain: &CStr) -> Expr {
+    let text = Some((sys::NFTNL_EXPR_IMM_CHAIN, chain.to_owned()));
+    Expr { text, ..super::policies::verdict(super::JUMP.cast_unsigned()) }
+}
+
 /// Passes when the key is not in the set.
 pub(super) fn look_up_not(set: &Set, register: u32) -> Expr {
     const INVERTED: u32 = 1;
@@ -135,6 +141,15 @@ pub(super) const DESTINATION: u32 = 2;
 
 /// Whether an end of the packet is one of the machine's own addresses.
 pub(super) fn of_this_machine(end: u32) -> [Expr; 2] {
+    is_local(end, false)
+}
+
+/// Whether it is not.
+pub(super) fn of_another(end: u32) -> [Expr; 2] {
+    is_local(end, true)
+}
+
+fn is_local(end: u32, not: bool) -> [Expr; 2] {
     const ADDRESS_TYPE: u32 = 3;
     const LOCAL: u32 = 2;
     let fib = expr(
@@ -145,7 +160,7 @@ pub(super) fn of_this_machine(end: u32) -> [Expr; 2] {
             (sys::NFTNL_EXPR_FIB_FLAGS, end),
         ],
     );
-    [fib, compare(R0, &LOCAL.to_ne_bytes(), false)]
+    [fib, compare(R0, &LOCAL.to_ne_bytes(), not)]
 }
 
 /// Whether a packet came by another interface than the loopback, which is the first everywhere.

@@ -21,7 +21,7 @@ pub(super) const TABLE: &CStr = c"ironclad-policies";
 // Verdicts of the kernel.
 pub(super) const DROP: u32 = 0;
 pub(super) const ACCEPT: u32 = 1;
-const RETURN: i32 = -5;
+pub(super) const RETURN: i32 = -5;
 
 /// Ends the way of a packet through the rules, or through a chain.
 pub(super) fn verdict(code: u32) -> Expr {
@@ -30,7 +30,7 @@ pub(super) fn verdict(code: u32) -> Expr {
 }
 
 /// Passes for packets of connections that have begun, and for errors that belong to one.
-fn goes_on() -> [Expr; 3] {
+pub(super) fn goes_on() -> [Expr; 3] {
     const STATE: u32 = 0;
     const ESTABLISHED_OR_RELATED: u32 = 2 | 4;
     let state = [(sys::NFTNL_EXPR_CT_KEY, STATE), (sys::NFTNL_EXPR_CT_DREG, R0)];

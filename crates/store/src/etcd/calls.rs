@@ -20,6 +20,7 @@ const DOWN: &str = "server_stream";
 
 /// Every method, those that are called most first.
 const METHODS: &[(&str, &str, &str)] = &[
+    ("ironclad.store.v1.Batches", "Txns", UNARY),
     ("etcdserverpb.KV", "Put", UNARY),
     ("etcdserverpb.KV", "Txn", UNARY),
     ("etcdserverpb.KV", "Range", UNARY),

@@ -1,4 +1,4 @@
-//! The KV service.
+//! The KV service, and ours for many of its transactions at once.
 
 use tonic::{Request, Response, Status};
 use wire::etcdserverpb::kv_server::Kv;
@@ -7,10 +7,16 @@ use wire::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
     PutResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
 };
+use wire::store::batches_server::Batches;
+use wire::store::{TxnOutcome, TxnsRequest, TxnsResponse};
 
 use super::Services;
 use super::errors::{status, wrong_reply};
-use crate::mvcc::{Op, Reply, check};
+use crate::mvcc::{Error, Op, Reply, check};
+use crate::replica::Refusal;
+
+/// Transactions of one batch.
+const BATCH_TXNS_MAX: usize = 128;
 
 #[tonic::async_trait]
 impl Kv for Services {
@@ -70,17 +76,10 @@ impl Kv for Services {
             self.engine.turn().await?;
             self.engine.read(&by, &request)?
         } else {
-            let grows = grows(&request);
-            let op = Op::Txn(request);
-            let reply = if grows {
-                self.engine.propose_growth(&by, &op).await?
-            } else {
-                self.engine.propose(&by, &op).await?
-            };
-            match reply {
-                Reply::Txn(response) => response,
-                _ => return Err(wrong_reply()),
+            if grows(&request) {
+                self.engine.room().await?;
             }
+            transacted(self.engine.propose(&by, &Op::Txn(request)).await)?
         };
         self.engine.sign(&mut response.header);
         Ok(Response::new(response))
@@ -99,6 +98,47 @@ impl Kv for Services {
             }
             _ => Err(wrong_reply()),
         }
+    }
+}
+
+#[tonic::async_trait]
+impl Batches for Services {
+    async fn txns(&self, request: Request<TxnsRequest>) -> Result<Response<TxnsResponse>, Status> {
+        self.votes()?;
+        let by = self.by(&request).await?;
+        let txns = request.into_inner().txns;
+        if txns.len() > BATCH_TXNS_MAX {
+            return Err(status(Error::TooManyOps));
+        }
+        let room = if txns.iter().any(grows) { self.engine.room().await } else { Ok(()) };
+        let checked = |txn| {
+            check::txn(&txn)?;
+            if grows(&txn) {
+                room?;
+            }
+            Ok(Op::Txn(txn))
+        };
+        let ops: Vec<Result<Op, Refusal>> = txns.into_iter().map(checked).collect();
+        let ops = ops.iter().map(|op| op.as_ref().map_err(|refusal| *refusal)).collect();
+        let replies = self.engine.propose_all(&by, ops).await;
+        let outcomes = replies.into_iter().map(|reply| match transacted(reply) {
+            Ok(mut response) => {
+                self.engine.sign(&mut response.header);
+                TxnOutcome { response: Some(response), ..TxnOutcome::default() }
+            }
+            Err(status) => {
+                let (code, message) = (status.code().into(), status.message().to_owned());
+                TxnOutcome { response: None, code, message }
+            }
+        });
+        Ok(Response::new(TxnsResponse { outcomes: outcomes.collect() }))
+    }
+}
+
+fn transacted(reply: Result<Reply, Refusal>) -> Result<TxnResponse, Status> {
+    match reply? {
+        Reply::Txn(response) => Ok(response),
+        _ => Err(wrong_reply()),
     }
 }
 

@@ -154,6 +154,11 @@ fn unready(pod: &Pod, sample: &Sample, now: Timestamp) -> bool {
 /// What the measured containers of a pod request, in thousandths.
 fn request(of: &Measured<'_>, pod: &Pod) -> Result<i64, String> {
     let spec = pod.spec.as_ref();
+    // What the whole pod requests goes before the sum (KEP-2837).
+    let whole = spec.and_then(|s| s.resources.as_ref()?.requests.as_ref()?.get(of.resource));
+    if let (Some(Ok(whole)), None) = (whole.map(|text| Quantity::parse(&text.0)), of.container) {
+        return Ok(whole.milli_value());
+    }
     let containers = spec.map(|s| s.containers.as_slice()).unwrap_or_default();
     let sidecar = |c: &&Container| c.restart_policy.as_deref() == Some("Always");
     let sidecars = spec.iter().flat_map(|s| s.init_containers.iter().flatten()).filter(sidecar);

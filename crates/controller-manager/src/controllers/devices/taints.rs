@@ -64,7 +64,7 @@ impl Controller for DeviceEviction {
     const NAME: &'static str = "device-taint-eviction";
     type Seen = Seen;
     const WAKES: &'static [Wake] = &[
-        Wake::own("Pod"),
+        Wake::own_if("Pod", |changed| changed.any_as().is_some_and(|pod| !used_by(pod).is_empty())),
         Wake::keys("ResourceClaim", |cache, changed| users(cache, changed.key)),
         Wake::keys("ResourceSlice", users_of_pool),
     ];

@@ -22,7 +22,9 @@ pub struct StaleDisruptions;
 impl Controller for StaleDisruptions {
     const NAME: &'static str = "stale-disruption";
     type Seen = Arc<Pod>;
-    const WAKES: &'static [Wake] = &[Wake::own("Pod")];
+    const WAKES: &'static [Wake] = &[Wake::own_if("Pod", |changed| {
+        changed.any_as().is_some_and(|pod| condition(pod, "DisruptionTarget").is_some())
+    })];
 
     fn observe(cache: &Cache, key: &Key) -> Option<Arc<Pod>> {
         let told = |pod: &Arc<Pod>| {

@@ -18,7 +18,7 @@ impl Controller for StrayPods {
     /// A pod that is tracked, and whether a Job will yet count it.
     type Seen = (Arc<Pod>, bool);
     const WAKES: &'static [Wake] = &[
-        Wake::own("Pod"),
+        Wake::own_if("Pod", |changed| changed.any_as().is_some_and(tracked)),
         Wake::keys("Job", |cache, changed| {
             // A Job that is there looks after its pods itself.
             let Some(job) = changed.old_as::<Job>().filter(|_| changed.new.is_none()) else {

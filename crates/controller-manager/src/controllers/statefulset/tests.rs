@@ -213,6 +213,11 @@ fn a_broken_revision_is_taken_back() {
     cluster.steps(3);
     cluster.image("broken");
     assert_eq!(cluster.steps(4).last().unwrap(), "0a 1broken");
+    // One that is unwell meanwhile is not given what does not work.
+    let well = cluster.pods[0].clone();
+    Arc::make_mut(&mut cluster.pods[0]).status.as_mut().unwrap().conditions = None;
+    assert_eq!(cluster.steps(3), ["0a 1broken"; 3]);
+    cluster.pods[0] = well;
     cluster.image("a");
     assert_eq!(cluster.steps(3), ["0a", "0a 1a", "0a 1a"]);
 }

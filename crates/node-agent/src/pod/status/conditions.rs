@@ -29,6 +29,12 @@ impl Look<'_> {
         own.push(("ContainersReady", containers_ready));
         own.push(("PodScheduled", Verdict::plain(true)));
         own.extend(self.resize_conditions());
+        if crate::pod::restart::may_begin_anew(self.spec) {
+            let holds = self.anew.in_the_way(self.seen).next().is_some();
+            let reason = holds.then_some("RestartAllContainersStarted");
+            let message = holds.then(|| "container exited with restart policy rule".to_owned());
+            own.push(("AllContainersRestarting", Verdict { holds, reason, message }));
+        }
         if self.local.disrupted {
             let (_, message) = self.local.evicted.clone().unwrap_or_default();
             let reason = Some("TerminationByKubelet");

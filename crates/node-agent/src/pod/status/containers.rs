@@ -82,6 +82,9 @@ impl Look<'_> {
                 }
                 match self.local.waiting.get(&container.name) {
                     Some(held) => (waiting(&held.reason, &held.message), Some(end)),
+                    None if !self.anew.counts(run) => {
+                        (waiting("RestartingAllContainers", ""), Some(end))
+                    }
                     None => (end, previous),
                 }
             }
@@ -92,7 +95,9 @@ impl Look<'_> {
         let leaving =
             self.pod.metadata.deletion_timestamp.is_some() || self.local.evicted.is_some();
         let ended = self.phase_is_final();
-        !leaving && !ended && restarts(self.spec, role, container, run.exit_code)
+        !leaving
+            && !ended
+            && (!self.anew.counts(run) || restarts(self.spec, role, container, run.exit_code))
     }
 
     fn crash_loop(&self, container: &ContainerSpec, run: &Container) -> Option<ContainerState> {

@@ -1,0 +1,169 @@
+//! The rules that are the same whatever Services there are: they look packets up in sets and maps.
+
+use super::expressions::{
+    DESTINATION, SOURCE, compare, destination, destination_port, expr, from_elsewhere, immediate,
+    jump, look_up, mark, mask, of_another, of_this_machine, protocol, refuse, source, to_room,
+};
+use super::{
+    Batch, Chain, ChainType, Expr, Family, Hook, MsgType, Policy, R0, R1, REFUSE, Set, Table,
+    Targets, VERDICT, add_rule, after, draw, policies, within,
+};
+use crate::model::{Cidr, Protocol};
+use crate::ruleset::{DRAWN_TARGETS_MAX, List};
+
+/// Set on packets whose source is to become the node's.
+const MARK: u32 = 0x4000;
+
+/// Adds all of them to a table that has its sets.
+pub(super) fn add<A: Family>(batch: &mut Batch, table: &Table, pods: Cidr<A>) {
+    add_hooks(batch, table, pods);
+    add_masquerade(batch, table, pods);
+    add_refusals::<A>(batch, table);
+}
+
+/// The chain that sends clients to pods, at addresses or at ports of the node.
+fn add_fronts<'a, A: Family>(
+    batch: &mut Batch,
+    table: &'a Table,
+    pods: Cidr<A>,
+    addresses: bool,
+) -> Chain<'a> {
+    let names =
+        if addresses { [c"at-address", c"draw-at-address"] } else { [c"at-port", c"draw-at-port"] };
+    let [chain, lots] = names.map(|name| Chain::new(name, table));
+    batch.add(&chain, MsgType::Add);
+    batch.add(&lots, MsgType::Add);
+    let front = || {
+        // Ports of nodes are listed under an address of zeros.
+        let zeros = (!addresses).then(|| mask(R0, &vec![0; A::TYPE.1 as usize]));
+        let rest = [protocol(after::<A>()), destination_port(after::<A>() + 1)];
+        [destination::<A>(R0)].into_iter().chain(zeros).chain(rest)
+    };
+    for count in 1..=DRAWN_TARGETS_MAX {
+        add_rule(batch, &lots, front().chain(draw::<A>(count, Targets::Among(count))));
+    }
+    let on = |list| front().chain([look_up(&Set::list::<A>(list), R0, None)]);
+    let set_mark = || [immediate(&MARK.to_ne_bytes(), R0), mark(R0, true)];
+    let outsider = || within(source::<A>, pods, true);
+    let [back, unheard] =
+        [policies::RETURN.cast_unsigned(), policies::DROP].map(|code| [policies::verdict(code)]);
+    add_rule(batch, &chain, on(List::IfOwn).chain(of_another(DESTINATION)).chain(back));
+    add_rule(
+        batch,
+        &chain,
+        on(List::InsidersOnly).chain(outsider()).chain(of_another(SOURCE)).chain(unheard),
+    );
+    add_rule(batch, &chain, on(List::Marked).chain(set_mark()));
+    add_rule(batch, &chain, on(List::MarkedOutsiders).chain(outsider()).chain(set_mark()));
+    add_rule(batch, &chain, verdict_of::<A>(addresses, true));
+    // Twice: a front that loses a pod moves to a map that a packet may just have passed.
+    for _ in 0..2 {
+        add_rule(batch, &chain, on(List::Drawn).chain([jump(lots.get_name())]));
+    }
+    chain
+}
+
+/// Where packets meet the maps: on arrival, and when this machine itself sends them.
+fn add_hooks<A: Family>(batch: &mut Batch, table: &Table, pods: Cidr<A>) {
+    const DESTINATION_NAT: i32 = -100;
+    let [addresses, ports] =
+        [true, false].map(|addresses| add_fronts(batch, table, pods, addresses));
+    for (name, hook) in [(c"prerouting", Hook::PreRouting), (c"output", Hook::Out)] {
+        let mut chain = Chain::new(name, table);
+        chain.set_type(ChainType::Nat);
+        chain.set_hook(hook, DESTINATION_NAT);
+        chain.set_policy(Policy::Accept);
+        batch.add(&chain, MsgType::Add);
+        if matches!(hook, Hook::PreRouting) {
+            // Host ports of the loopback address are for this machine, not for pods and neighbours.
+            let strangers = from_elsewhere().into_iter();
+            let loopback = within(destination::<A>, A::LOOPBACK, false);
+            add_rule(
+                batch,
+                &chain,
+                strangers.chain(loopback).chain([policies::verdict(policies::DROP)]),
+            );
+        }
+        add_rule(batch, &chain, [jump(addresses.get_name())]);
+        add_rule(
+            batch,
+            &chain,
+            of_this_machine(DESTINATION).into_iter().chain([jump(ports.get_name())]),
+        );
+    }
+}
+
+/// Does what a map of verdicts says of a packet's destination, as an address or as a port of this machine.
+fn verdict_of<A: Family>(addresses: bool, served: bool) -> Vec<Expr> {
+    let verdict = look_up(&Set::fronts::<A>(addresses, served), R0, Some(VERDICT));
+    let next = after::<A>();
+    match addresses {
+        true => vec![destination::<A>(R0), protocol(next), destination_port(next + 1), verdict],
+        false => vec![protocol(R0), destination_port(R1), verdict],
+    }
+}
+
+/// Gives the node's address to marked packets, and to those that pods send out of the cluster.
+fn add_masquerade<A: Family>(batch: &mut Batch, table: &Table, pods: Cidr<A>) {
+    const SOURCE_NAT: i32 = 100;
+    let mut chain = Chain::new(c"postrouting", table);
+    chain.set_type(ChainType::Nat);
+    chain.set_hook(Hook::PostRouting, SOURCE_NAT);
+    chain.set_policy(Policy::Accept);
+    batch.add(&chain, MsgType::Add);
+    add_rule(batch, &chain, to_room().into_iter().chain([policies::verdict(policies::ACCEPT)]));
+    let masquerade = || expr(c"masq", &[]);
+    let marked = [
+        mark(R0, false),
+        mask(R0, &MARK.to_ne_bytes()),
+        compare(R0, &0_u32.to_ne_bytes(), true),
+        masquerade(),
+    ];
+    add_rule(batch, &chain, marked);
+    // A pod that reaches itself through its Service must see the answer come from there.
+    let own = [
+        source::<A>(R0),
+        destination::<A>(after::<A>()),
+        look_up(&Set::loops::<A>(), R0, None),
+        masquerade(),
+    ];
+    add_rule(batch, &chain, own);
+    // A pod cannot answer to the loopback address, from which this machine may ask at a host port.
+    let mut local: Vec<Expr> = within(source::<A>, A::LOOPBACK, false).into();
+    local.extend(within(destination::<A>, pods, false));
+    local.push(masquerade());
+    add_rule(batch, &chain, local);
+    let mut leaving: Vec<Expr> = Vec::new();
+    leaving.extend(within(source::<A>, pods, false));
+    leaving.extend(within(destination::<A>, pods, true));
+    leaving.push(masquerade());
+    add_rule(batch, &chain, leaving);
+}
+
+/// Refuses connections to Services that nobody serves.
+fn add_refusals<A: Family>(batch: &mut Batch, table: &Table) {
+    const FILTER: i32 = 0;
+    let refusals = Chain::new(REFUSE, table);
+    batch.add(&refusals, MsgType::Add);
+    let tcp = [protocol(R0), compare(R0, &[Protocol::Tcp.number()], false), refuse::<A>(true)];
+    add_rule(batch, &refusals, tcp);
+    add_rule(batch, &refusals, [refuse::<A>(false)]);
+    for (name, hook) in [
+        (c"filter-forward", Hook::Forward),
+        (c"filter-output", Hook::Out),
+        (c"filter-input", Hook::In),
+    ] {
+        let mut chain = Chain::new(name, table);
+        chain.set_hook(hook, FILTER);
+        chain.set_policy(Policy::Accept);
+        batch.add(&chain, MsgType::Add);
+        add_rule(
+            batch,
+            &chain,
+            policies::goes_on().into_iter().chain([policies::verdict(policies::ACCEPT)]),
+        );
+        add_rule(batch, &chain, verdict_of::<A>(true, false));
+        let port = verdict_of::<A>(false, false);
+        add_rule(batch, &chain, of_this_machine(DESTINATION).into_iter().chain(port));
+    }
+}

@@ -1,0 +1,201 @@
+//! Users who try to have more than they were given, and requests that are made to do harm.
+
+use hyper::Method;
+use integration_tests::members::soon;
+use integration_tests::servers::{Events, Rest, Servers};
+use serde_json::{Value, json};
+
+const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
+const HERE: &str = "/api/v1/namespaces/default";
+const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+
+async fn start() -> (Servers, Rest) {
+    let servers = Servers::start(1).await.unwrap();
+    let admin = servers.rest(0).await.unwrap();
+    (servers, admin)
+}
+
+/// Sends `METHOD path`, and returns an answer that has the code `wanted`.
+async fn ask(who: &Rest, line: &str, body: impl ToString, wanted: u16) -> Value {
+    let (method, path) = line.split_once(' ').unwrap();
+    let (code, answer) = who.ask(method.parse().unwrap(), path, body.to_string()).await.unwrap();
+    assert_eq!(code, wanted, "{line}: {:.500}", answer.to_string());
+    answer
+}
+
+async fn until(who: &Rest, path: &str, wanted: u16) {
+    let answered = async || {
+        let (code, _) = who.ask(Method::GET, path, "").await?;
+        anyhow::ensure!(code == wanted, "{code}");
+        Ok(())
+    };
+    soon(path, answered).await.unwrap();
+}
+
+fn named(name: &str) -> Value {
+    json!({"metadata": {"name": name}})
+}
+
+fn binding(role: &str) -> Value {
+    json!({"metadata": {"name": "eve"}, "roleRef": {"kind": "ClusterRole", "name": role}, "subjects": [{"kind": "User", "name": "eve"}]})
+}
+
+/// A user who has one rule in the namespace `default`.
+async fn eve(admin: &Rest, mut rule: Value) -> Rest {
+    rule["apiGroups"] = json!(["*"]);
+    ask(
+        admin,
+        &format!("POST {RBAC}/clusterroles"),
+        json!({"metadata": {"name": "eve"}, "rules": [rule]}),
+        201,
+    )
+    .await;
+    ask(admin, &format!("POST {RBAC}/namespaces/default/rolebindings"), binding("eve"), 201).await;
+    // After a read, the server has seen all that was written.
+    ask(admin, &format!("GET {RBAC}/rolebindings"), "", 200).await;
+    admin.with("impersonate-user", "eve")
+}
+
+#[tokio::test]
+async fn all_rights_in_a_namespace_are_none_outside() {
+    let (_servers, admin) = start().await;
+    let eve = eve(&admin, json!({"resources": ["*"], "verbs": ["*"]})).await;
+    let within = format!("{RBAC}/namespaces/default/clusterrolebindings");
+    let (code, _) =
+        eve.ask(Method::POST, &within, binding("cluster-admin").to_string()).await.unwrap();
+    assert!(matches!(code, 403 | 404), "{code}");
+
+    ask(&admin, "POST /api/v1/namespaces", named("a"), 201).await;
+    for name in ["one", "two"] {
+        ask(&admin, "POST /api/v1/namespaces/a/secrets", named(name), 201).await;
+    }
+    let page = ask(&admin, "GET /api/v1/secrets?limit=1", "", 200).await;
+    ask(&eve, &format!("POST {HERE}/secrets"), named("own"), 201).await;
+    let token = page["metadata"]["continue"].as_str().unwrap();
+    ask(&eve, &format!("GET {HERE}/secrets?continue={token}"), "", 400).await;
+}
+
+#[tokio::test]
+async fn a_right_to_one_name_shows_no_other() {
+    let (_servers, admin) = start().await;
+    for name in ["another", "own"] {
+        ask(&admin, &format!("POST {HERE}/secrets"), named(name), 201).await;
+    }
+    let rule = json!({"resources": ["secrets", "pods/exec"], "resourceNames": ["own"], "verbs": ["get", "list", "watch"]});
+    let eve = eve(&admin, rule).await;
+    let mut events =
+        Events::watch(&eve, "/api/v1/watch/namespaces/default/secrets/own").await.unwrap();
+    assert_eq!(events.next().await.unwrap()["object"]["metadata"]["name"], "own");
+    ask(&eve, &format!("GET {HERE}/pods/own/exec?command=sh&stdout=1"), "", 403).await;
+
+    let node =
+        admin.with("impersonate-user", "system:node:n").with("impersonate-group", "system:nodes");
+    ask(&node, "GET /api/v1/secrets?fieldSelector=metadata.name=own", "", 403).await;
+}
+
+#[tokio::test]
+async fn small_bodies_do_not_grow_without_end() {
+    let (servers, admin) = start().await;
+    let create = format!("POST {HERE}/configmaps");
+    let twice = vec![r#""a":0"#; 100_000].join(",");
+    let long = "k".repeat(500_000);
+    ask(
+        &admin,
+        &create,
+        format!(r#"{{"metadata":{{"name":"m"}},"x":{{"{long}":{{{twice}}}}}}}"#),
+        201,
+    )
+    .await;
+
+    let doubled = (1..50).map(|n| format!("a{n}: &a{n} [*a{m}, *a{m}]", m = n - 1));
+    let yaml = format!("a0: &a0 x\n{}", doubled.collect::<Vec<_>>().join("\n"));
+    ask(&admin.with("content-type", "application/yaml"), &create, yaml, 400).await;
+
+    let copies = (0..50)
+        .map(|n| json!({"op": "copy", "from": "/metadata", "path": format!("/metadata/c{n}")}));
+    let patching = admin.with("content-type", "application/json-patch+json");
+    ask(&patching, &format!("PATCH {HERE}/configmaps/m"), Value::from_iter(copies), 422).await;
+    assert!(servers.resident_mib(0).unwrap() < 500);
+}
+
+#[tokio::test]
+async fn a_crowd_gets_exactly_what_a_quota_has() {
+    let (_servers, admin) = start().await;
+    let hard = json!({"configmaps": "200"});
+    ask(
+        &admin,
+        &format!("POST {HERE}/resourcequotas"),
+        json!({"metadata": {"name": "q"}, "spec": {"hard": hard}}),
+        201,
+    )
+    .await;
+    let counted = json!({"status": {"hard": hard, "used": {"configmaps": "0"}}});
+    ask(&admin, &format!("PATCH {HERE}/resourcequotas/q/status"), counted, 200).await;
+    let maps = format!("{HERE}/configmaps");
+    until(&admin, &maps, 200).await;
+    let crowd =
+        (0..240).map(|n| admin.ask(Method::POST, &maps, named(&format!("m{n}")).to_string()));
+    let answers = futures::future::try_join_all(crowd).await.unwrap();
+    assert_eq!(
+        [201, 403].map(|code| answers.iter().filter(|answer| answer.0 == code).count()),
+        [200, 40]
+    );
+}
+
+fn definition(plural: &str, group: &str, properties: &Value) -> Value {
+    let schema = json!({"openAPIV3Schema": {"type": "object", "properties": properties}});
+    json!({
+        "metadata": {"name": format!("{plural}.{group}"), "annotations": {"api-approved.kubernetes.io": "unapproved"}},
+        "spec": {"group": group, "scope": "Cluster", "names": {"plural": plural, "kind": "Toy"},
+            "versions": [{"name": "v1", "served": true, "storage": true, "schema": schema}]},
+    })
+}
+
+#[tokio::test]
+async fn a_definition_takes_no_built_in_name_and_ends_with_its_last_object() {
+    let (_servers, admin) = start().await;
+    let fields =
+        json!({"size": {"type": "string"}, "free": {"x-kubernetes-preserve-unknown-fields": true}});
+    for (plural, group) in [("clusterroles", "rbac.authorization.k8s.io"), ("toys", "example.com")]
+    {
+        ask(&admin, &format!("POST {DEFINITIONS}"), definition(plural, group, &fields), 201).await;
+    }
+    let toys = "/apis/example.com/v1/toys";
+    until(&admin, toys, 200).await;
+    ask(&admin, &format!("GET {RBAC}/clusterroles/admin"), "", 200).await;
+
+    let metadata = json!({"name": "t", "finalizers": ["example.com/hold"]});
+    let toy = json!({"apiVersion": "example.com/v1", "kind": "Toy", "metadata": metadata, "size": null, "free": [1]});
+    let applying = admin.with("content-type", "application/apply-patch+yaml");
+    let made = ask(&applying, &format!("PATCH {toys}/t?fieldManager=m"), &toy, 201).await;
+    assert_eq!((made.get("size"), &made["free"]), (None, &toy["free"]));
+
+    let mut events = Events::watch(
+        &admin,
+        &format!("{toys}?watch=1&sendInitialEvents=false&resourceVersionMatch=NotOlderThan"),
+    )
+    .await
+    .unwrap();
+    ask(&admin, &format!("DELETE {DEFINITIONS}/toys.example.com"), "", 200).await;
+    assert_eq!(events.next().await.unwrap()["type"], "MODIFIED");
+    ask(&admin, &format!("PATCH {toys}/t"), json!({"metadata": {"finalizers": null}}), 200).await;
+    until(&admin, &format!("{DEFINITIONS}/toys.example.com"), 404).await;
+}
+
+#[tokio::test]
+async fn what_services_have_claimed_comes_back() {
+    let (_servers, admin) = start().await;
+    let ports = json!([{"name": "t", "port": 53}, {"name": "u", "port": 53, "protocol": "UDP"}]);
+    let service = json!({"metadata": {"name": "s"}, "spec": {"type": "NodePort", "ports": ports}});
+    let spec = &ask(&admin, &format!("POST {HERE}/services"), service, 201).await["spec"];
+    assert_eq!(spec["ports"][0]["nodePort"], spec["ports"][1]["nodePort"]);
+    let claim =
+        format!("/apis/networking.k8s.io/v1/ipaddresses/{}", spec["clusterIP"].as_str().unwrap());
+    let paths = [claim, format!("{HERE}/services/kubernetes")];
+    for path in &paths {
+        ask(&admin, &format!("DELETE {path}"), "", 200).await;
+    }
+    for path in &paths {
+        until(&admin, path, 200).await;
+    }
+}
