@@ -196,7 +196,7 @@ async fn listen(client: &Client, election: &Election, freed: tokio::sync::watch:
 
 /// Renews the lease until it is lost or the daemon ends: three times within the deadline, as each time is a write.
 async fn hold(client: &Client, election: &Election, ctx: &Context) {
-    let pause = election.deadline / 3;
+    let mut pause = election.deadline / 3;
     let mut renewed = ctx.clock.monotonic();
     let mut observed = Observed::default();
     loop {
@@ -207,8 +207,10 @@ async fn hold(client: &Client, election: &Election, ctx: &Context) {
         let left = election.deadline.saturating_sub(ctx.clock.monotonic().saturating_sub(renewed));
         let started = ctx.clock.monotonic();
         let attempt = attempt(client, election, ctx, &mut observed);
+        // After a failure soon again, or two lost answers would cost the lease.
+        pause = election.period / 4;
         match tokio::time::timeout(left, attempt).await {
-            Ok(Ok(true)) => renewed = started,
+            Ok(Ok(true)) => (renewed, pause) = (started, election.deadline / 3),
             Ok(Ok(false)) => return,
             Ok(Err(error)) => {
                 tracing::info!(lease = election.name, %error, "cannot renew the lease");
