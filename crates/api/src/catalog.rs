@@ -68,6 +68,8 @@ pub enum Generation {
     Spec,
     /// As `Spec`, and with changes of annotations (deployments).
     SpecAndAnnotations,
+    /// As `Spec`, and with changes of labels (EndpointSlices).
+    SpecAndLabels,
 }
 
 /// Where `scale` finds its numbers.

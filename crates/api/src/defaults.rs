@@ -103,6 +103,10 @@ fn walk(value: &mut Value, shape: &Shape, empties: Empties) {
     // What is still text is as it was stored: complete.
     match (shape, value) {
         (Shape::Object(ty), v @ Value::Object(_)) => complete(v, ty, empties),
+        (Shape::SchemaOr(_), Value::Array(items)) => {
+            items.iter_mut().for_each(|v| walk(v, shape, empties))
+        }
+        (Shape::SchemaOr(_), v) => complete(v, crate::codec::proto::schema_type(), empties),
         (Shape::List(item), Value::Array(items)) if is_deep(&item.shape) => {
             items.iter_mut().for_each(|v| walk(v, &item.shape, empties));
         }
@@ -114,7 +118,7 @@ fn walk(value: &mut Value, shape: &Shape, empties: Empties) {
 }
 
 fn is_deep(shape: &Shape) -> bool {
-    matches!(shape, Shape::Object(_) | Shape::List(_) | Shape::Map(_))
+    matches!(shape, Shape::Object(_) | Shape::List(_) | Shape::Map(_) | Shape::SchemaOr(_))
 }
 
 /// Defaults of a custom schema: for absent members, and for `null` where that is no value. Without a default such a `null` goes.

@@ -160,6 +160,10 @@ fn generation_counts(new: &Value, old: &Value, resource: &Resource) -> bool {
     match resource.generation {
         Generation::None => false,
         Generation::Spec => desired_differs(new, old, resource),
+        Generation::SpecAndLabels => {
+            desired_differs(new, old, resource)
+                || new["metadata"]["labels"] != old["metadata"]["labels"]
+        }
         Generation::SpecAndAnnotations => {
             desired_differs(new, old, resource) || annotations(new) != annotations(old)
         }

@@ -11,6 +11,7 @@ pub(super) const ROWS: &[Row] = &[
         "mutatingadmissionpolicies",
     )
     .categories(&["api-extensions"])
+    .update_needs_version()
     .generation(Generation::Spec)
     .columns("Name, Mutations:integer, ParamKind, Age", columns::groups::admission_policy)
     .rules(crate::rules::admission::mutating_policy)
@@ -21,6 +22,7 @@ pub(super) const ROWS: &[Row] = &[
         "mutatingadmissionpolicybindings",
     )
     .categories(&["api-extensions"])
+    .update_needs_version()
     .generation(Generation::Spec)
     .columns("Name, PolicyName, ParamRef, Age", columns::groups::policy_binding)
     .rules(crate::rules::admission::mutating_binding)
@@ -31,6 +33,7 @@ pub(super) const ROWS: &[Row] = &[
         "mutatingwebhookconfigurations",
     )
     .categories(&["api-extensions"])
+    .update_needs_version()
     .generation(Generation::Spec)
     .columns("Name, Webhooks:integer, Age", columns::groups::webhooks)
     .rules(crate::rules::webhooks::configuration)
@@ -43,6 +46,7 @@ pub(super) const ROWS: &[Row] = &[
     .categories(&["api-extensions"])
     .sub(&[("status", "ValidatingAdmissionPolicy", RW)])
     .status()
+    .update_needs_version()
     .generation(Generation::Spec)
     .columns("Name, Validations:integer, ParamKind, Age", columns::groups::admission_policy)
     .rules(crate::rules::admission::validating_policy)
@@ -54,6 +58,7 @@ pub(super) const ROWS: &[Row] = &[
         "validatingadmissionpolicybindings",
     )
     .categories(&["api-extensions"])
+    .update_needs_version()
     .generation(Generation::Spec)
     .columns("Name, PolicyName, ParamRef, Age", columns::groups::policy_binding)
     .rules(crate::rules::admission::validating_binding)
@@ -64,6 +69,7 @@ pub(super) const ROWS: &[Row] = &[
         "validatingwebhookconfigurations",
     )
     .categories(&["api-extensions"])
+    .update_needs_version()
     .generation(Generation::Spec)
     .columns("Name, Webhooks:integer, Age", columns::groups::webhooks)
     .rules(crate::rules::webhooks::configuration)

@@ -71,7 +71,7 @@ pub(super) const ROWS: &[Row] = &[
 
 pub(super) const DISCOVERY: &[Row] =
     &[Row::namespaced(("discovery.k8s.io", "v1"), "EndpointSlice", "endpointslices")
-        .generation(Generation::Spec)
+        .generation(Generation::SpecAndLabels)
         .columns("Name, AddressType, Ports, Endpoints, Age", columns::groups::endpoint_slice)
         .rules(rules::groups::endpoint_slice)
         .warnings(rules::warnings::endpoint_slice)

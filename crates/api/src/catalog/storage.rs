@@ -7,13 +7,16 @@ use crate::rules;
 
 pub(super) const ROWS: &[Row] = &[
     Row::cluster(("storage.k8s.io", "v1"), "CSIDriver", "csidrivers")
+        .update_needs_version()
         .columns("Name, AttachRequired:boolean, PodInfoOnMount:boolean, StorageCapacity:boolean, TokenRequests, RequiresRepublish:boolean, Modes, Age", columns::groups::csi_driver)
         .rules(rules::storage::csi_driver)
         .defaults(kinds::csi_driver),
     Row::cluster(("storage.k8s.io", "v1"), "CSINode", "csinodes")
+        .update_needs_version()
         .columns("Name, Drivers:integer, Age", columns::groups::csi_node)
         .rules(rules::storage::csi_node),
     Row::namespaced(("storage.k8s.io", "v1"), "CSIStorageCapacity", "csistoragecapacities")
+        .update_needs_version()
         .rules(rules::storage::csi_storage_capacity),
     Row::cluster(("storage.k8s.io", "v1"), "StorageClass", "storageclasses")
         .short(&["sc"])
@@ -22,6 +25,7 @@ pub(super) const ROWS: &[Row] = &[
         .warnings(rules::warnings::storage_class)
         .defaults(kinds::storage_class),
     Row::cluster(("storage.k8s.io", "v1"), "VolumeAttachment", "volumeattachments")
+        .update_needs_version()
         .sub(&[("status", "VolumeAttachment", RW)])
         .status()
         .columns("Name, Attacher!, PV, Node, Attached:boolean, Age", columns::groups::volume_attachment)

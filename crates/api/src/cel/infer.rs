@@ -103,7 +103,7 @@ impl<'s> Type<'s> {
             Self::Map(of) => Some((**of).clone()),
             Self::Custom(s) => {
                 let mut known = s["properties"].members();
-                let known = known.find(|(key, _)| escaped(key) == name);
+                let known = known.find(|(key, _)| escaped(key) == name || *key == name);
                 match (known, name) {
                     (Some((_, s)), _) => Some(Self::custom(s)),
                     (None, "apiVersion" | "kind") => Some(TEXT),

@@ -190,7 +190,7 @@ fn wrapped(v: &Value, shape: &Shape) -> Vec<u8> {
 }
 
 /// The type that custom schemas are made of.
-fn schema_type() -> &'static Type {
+pub(crate) fn schema_type() -> &'static Type {
     let name = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaProps";
     crate::schema::find(name).expect("a built-in type")
 }
@@ -531,6 +531,20 @@ pub(crate) mod tests {
         got.set("apiVersion", "v1");
         got.set("kind", "Pod");
         assert_eq!(got, pod());
+    }
+
+    #[test]
+    fn the_verbs_of_a_resource_are_a_message() {
+        let ty = schema::find("io.k8s.apimachinery.pkg.apis.meta.v1.APIResource").unwrap();
+        let bytes = encode(&json!({"verbs": ["get", "list"]}), ty);
+        assert_eq!(open(&bytes).unwrap().raw, b"\x22\x0b\x0a\x03get\x0a\x04list");
+    }
+
+    #[test]
+    fn the_zeros_that_go_writes_leave_every_level_of_a_schema() {
+        let mut sent = json!({"items": {"format": "", "minimum": 0, "additionalProperties": {"nullable": false}}});
+        crate::defaults::canonicalize(&mut sent, schema_type());
+        assert_eq!(sent, json!({"items": {"minimum": 0, "additionalProperties": {}}}));
     }
 
     /// A value of a shape with something in every field below it, as deep as that goes without repeating itself.

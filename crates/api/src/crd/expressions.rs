@@ -33,14 +33,25 @@ fn seen(s: &Value, v: &Value) -> Val {
                 None if rest.as_object().is_some() => Some((key.to_owned(), seen(rest, child))),
                 None => None,
             });
-            Val::map(entries.collect::<Vec<_>>(), false)
+            Val::map(with_words(s, entries.collect()), false)
         }
         Value::Array(items) => {
             Val::List(items.iter().map(|item| seen(&s["items"], item)).collect())
         }
         Value::Str(text) => Val::formatted(text, s["format"].text()),
+        Value::Int(whole) if s["type"].text() == "number" => Val::Double(*whole as f64),
         other => other.into(),
     }
+}
+
+/// Fields named as the language's own words are known by these, too: `self.namespace`.
+fn with_words(s: &Value, mut fields: Vec<(String, Val)>) -> Vec<(String, Val)> {
+    let plain = |(key, value): &(String, Val)| {
+        let word = key.strip_prefix("__")?.strip_suffix("__")?;
+        (cel::is_word(word) && s["properties"].has(word)).then(|| (word.to_owned(), value.clone()))
+    };
+    fields.append(&mut fields.iter().filter_map(plain).collect());
+    fields
 }
 
 /// A whole object, of whose type and metadata a little is known without a schema.
@@ -54,7 +65,7 @@ fn whole(s: &Value, v: &Value) -> Val {
     });
     let metadata = ("metadata".to_owned(), Val::map(names.collect::<Vec<_>>(), false));
     let kind = ["apiVersion", "kind"].map(|key| (key.to_owned(), Val::from(&v[key])));
-    Val::map(known.chain(kind).chain([metadata]).collect::<Vec<_>>(), false)
+    Val::map(with_words(s, known.chain(kind).chain([metadata]).collect()), false)
 }
 
 /// Whether a schema has such rules anywhere.
@@ -219,5 +230,14 @@ mod tests {
                 "{text}: {fault}"
             );
         }
+    }
+
+    #[test]
+    fn words_of_the_language_name_fields_and_numbers_are_doubles() {
+        let s = json!({"type": "object", RULES: [{"rule": "self.namespace == 'n' && self.part * 2.0 > 1.0"}],
+            "properties": {"namespace": {"type": "string"}, "part": {"type": "number"}}});
+        let mut errs = FieldErrors::new();
+        check("spec", &s, (&json!({"namespace": "n", "part": 1}), None), &mut errs);
+        assert!(errs.is_empty(), "{errs:?}");
     }
 }

@@ -76,14 +76,14 @@ pub fn stateful_set(v: &mut Value) {
     s.default_to("revisionHistoryLimit", 10_i64);
     text(s, "podManagementPolicy", "OrderedReady");
     let strategy = s.make_object().entry("updateStrategy").make_object_in_place();
-    text(strategy, "type", "RollingUpdate");
-    if strategy["type"].text() == "RollingUpdate" {
+    if strategy["type"].text().is_empty() {
+        strategy.set("type", "RollingUpdate");
         strategy.default_to("rollingUpdate", Value::object());
-        if let Some(r) = strategy.get_mut("rollingUpdate") {
-            r.default_to("partition", 0_i64);
-            // Known, but switched off in this version.
-            r.remove("maxUnavailable");
-        }
+    }
+    if strategy["type"].text() == "RollingUpdate"
+        && let Some(r) = strategy.get_mut("rollingUpdate").filter(|r| !r.is_null())
+    {
+        r.default_to("partition", 0_i64);
     }
     let retention =
         s.make_object().entry("persistentVolumeClaimRetentionPolicy").make_object_in_place();

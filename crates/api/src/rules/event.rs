@@ -29,14 +29,22 @@ pub fn new_event(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
     };
     let new = core(new);
     let (of, own) = (new["involvedObject"]["namespace"].text(), meta::namespace(&new));
-    if of != own && !(of.is_empty() && own == "default") {
+    let timed = !new["eventTime"].is_null();
+    let fits = if of.is_empty() {
+        own == "default" || (timed && own == "kube-system")
+    } else {
+        timed || of == own
+    };
+    if !fits {
         errs.invalid("involvedObject.namespace", of, "does not match event.namespace");
     }
-    if new["eventTime"].is_null() {
-        errs.required("eventTime", "");
-        event_type(&new, errs);
-    } else {
+    if timed {
         strict_event(&new, errs);
+    } else if old.is_none() {
+        errs.required("eventTime", "");
+    }
+    if old.is_none() {
+        event_type(&new, errs);
     }
     let Some(old) = old.map(core) else { return };
     // Upstream compares the reason twice.
@@ -92,7 +100,6 @@ fn strict_event(new: &Value, errs: &mut FieldErrors) {
     if new["message"].text().len() > 1024 {
         errs.invalid("message", "", "can have at most 1024 characters");
     }
-    event_type(new, errs);
     let series = &new["series"];
     if !series.is_null() {
         if series["count"].as_int().unwrap_or(0) < 2 {
