@@ -114,6 +114,11 @@ compare *kinds:
     cargo build -p ironclad
     integration-tests/compare/run.sh "${CARGO_TARGET_DIR:-target}/debug/ironclad" {{kinds}}
 
+# records where kube-scheduler, which is in KUBERNETES_BIN, puts random pods and how it scores the nodes: ours is tested against that
+record-placements:
+    cargo build -p ironclad
+    integration-tests/compare/placements.py "${CARGO_TARGET_DIR:-target}/debug/ironclad" >crates/scheduler/tests/recorded.jsonl
+
 # the proxy with up to ten thousand Services: time to rules, connections lost (needs root); the figures of docs/benchmarks.md; with KUBERNETES_BIN, where kube-proxy is, the same of that
 bench-proxy:
     cargo build --release -p ironclad -p ironclad-apiserver -p ironclad-store -p ironclad-proxy -p ironclad-auth --bins

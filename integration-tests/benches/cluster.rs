@@ -41,6 +41,7 @@ fn main() {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     if std::env::args().any(|word| word == "node") {
         bench.up();
+        runtime.block_on(bench.pods());
         runtime.block_on(bench.many());
         println!("with {FULL} pods that do nothing:");
         bench.idle(["", "1.00 %"]);
@@ -60,6 +61,10 @@ fn main() {
     runtime.block_on(bench.pods());
     bench.idle(["60 MiB", "0.50 %"]);
     bench.sizes();
+    bench.down(true);
+    println!("store, API server, scheduler and controllers alone:");
+    bench.ironclad(&["up", "--detach", "--no-node"]);
+    bench.idle(["45 MiB", "0.50 %"]);
     bench.down(true);
 }
 
@@ -117,7 +122,9 @@ impl Bench {
     async fn many(&self) {
         let (ctx, client, cache) = self.watch().await;
         let (mut started, mut noticed) = (Vec::new(), Vec::new());
+        let (by_hand, mut theirs) = (ByHand::connect(&self.dir).await, Vec::new());
         for _ in 0..ROUNDS {
+            theirs.push(by_hand.together(TOGETHER).await);
             started.push(together(&client, &cache, TOGETHER).await);
             for pod in cache.list::<Pod>().iter().take(KILLED) {
                 tokio::time::sleep(SETTLE / 20).await; // the one before it starts again
@@ -129,9 +136,10 @@ impl Bench {
                 client.delete::<Pod>("default", name, how).await.unwrap();
             }
             until(&cache, || cache.count::<Pod>() == 0).await;
-            tokio::time::sleep(SETTLE / 5).await; // the node cleans up
+            tokio::time::sleep(SETTLE / 2).await; // the node cleans up
         }
         row(&format!("{TOGETHER} pods at once -> all Running"), &started, "3000 ms");
+        row("  the same by hand through CRI", &theirs, "");
         row("container killed -> its status", &noticed, "20 ms");
         together(&client, &cache, FULL).await;
         ctx.shutdown.cancel();
@@ -140,13 +148,13 @@ impl Bench {
     /// One pod after another, through the API and by hand in turns.
     async fn pods(&self) {
         let (ctx, client, cache) = self.watch().await;
-        let mut by_hand = ByHand::connect(&self.dir).await;
+        let by_hand = ByHand::connect(&self.dir).await;
         let (mut ours, mut theirs) = (Vec::new(), Vec::new());
         for turn in 0..PODS {
-            theirs.push(by_hand.start(turn).await);
+            theirs.push(by_hand.together(1).await);
             ours.push(start(&client, &cache, turn).await);
         }
-        row("pod create -> Running", &ours, "");
+        row("pod create -> Running", &ours, "300 ms");
         row("  the same by hand through CRI", &theirs, "");
         let more: Vec<_> = ours.iter().zip(&theirs).map(|(a, b)| a.saturating_sub(*b)).collect();
         row("  what we add", &more, "100 ms");
@@ -286,6 +294,7 @@ async fn start(client: &Client, cache: &Cache, turn: usize) -> Duration {
 }
 
 /// The runtime without us.
+#[derive(Clone)]
 struct ByHand {
     runtime: RuntimeServiceClient<tonic::transport::Channel>,
     image: String,
@@ -304,7 +313,20 @@ impl ByHand {
         }
     }
 
-    async fn start(&mut self, turn: usize) -> Duration {
+    /// Until so many run. They are removed afterwards.
+    async fn together(&self, count: usize) -> Duration {
+        let began = Instant::now();
+        let all = futures::future::join_all((0..count).map(|turn| self.clone().start(turn))).await;
+        let took = began.elapsed();
+        for pod_sandbox_id in all {
+            let request = cri::RemovePodSandboxRequest { pod_sandbox_id };
+            self.runtime.clone().remove_pod_sandbox(request).await.unwrap();
+        }
+        took
+    }
+
+    /// Returns its sandbox.
+    async fn start(mut self, turn: usize) -> String {
         let metadata = cri::PodSandboxMetadata {
             name: format!("by-hand-{turn}"),
             uid: format!("by-hand-{turn}"),
@@ -322,7 +344,6 @@ impl ByHand {
             linux: Some(cri::LinuxContainerConfig::default()),
             ..Default::default()
         };
-        let began = Instant::now();
         let request =
             cri::RunPodSandboxRequest { config: Some(config.clone()), ..Default::default() };
         let sandbox =
@@ -337,12 +358,7 @@ impl ByHand {
             .start_container(cri::StartContainerRequest { container_id: id })
             .await
             .unwrap();
-        let took = began.elapsed();
-        let request = cri::StopPodSandboxRequest { pod_sandbox_id: sandbox.clone() };
-        self.runtime.stop_pod_sandbox(request).await.unwrap();
-        let request = cri::RemovePodSandboxRequest { pod_sandbox_id: sandbox };
-        self.runtime.remove_pod_sandbox(request).await.unwrap();
-        took
+        sandbox
     }
 }
 

@@ -12,11 +12,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use client::transport::Delete;
 use client::{Client, Key, Kind, Patch};
 use integration_tests::apart::Apart;
+use integration_tests::neighbour::Neighbour;
 use integration_tests::{cpu_s, resident_mib};
-use k8s_openapi::api::core::v1::{Node, Service};
+use k8s_openapi::api::core::v1::{Node, Pod, Service, ServiceAccount};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::networking::v1::NetworkPolicy;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
@@ -56,6 +59,33 @@ fn ask(address: SocketAddr) -> Option<u8> {
         .read_exact(&mut answer)
         .ok()?;
     Some(answer[0])
+}
+
+/// The median, as a question that is lost takes as long as its client waits.
+fn median_us(address: SocketAddr) -> u128 {
+    let once = |_| {
+        let began = Instant::now();
+        ask(address);
+        began.elapsed().as_micros()
+    };
+    let mut took: Vec<u128> = (0..1000).map(once).collect();
+    took.sort_unstable();
+    took[500]
+}
+
+/// What the whole machine's kernel holds and cannot give back: rules are not counted apart.
+fn kernel_mib() -> f64 {
+    let all = std::fs::read_to_string("/proc/meminfo").unwrap();
+    let held = all
+        .lines()
+        .filter(|line| line.starts_with("SUnreclaim") || line.starts_with("VmallocUsed"));
+    held.map(|line| line.split_whitespace().nth(1).unwrap().parse::<f64>().unwrap() / 1024.0).sum()
+}
+
+/// The time and the kernel's memory, once it has freed the rules and connections from before.
+fn begin() -> (Instant, f64) {
+    std::thread::sleep(Duration::from_secs(3));
+    (Instant::now(), kernel_mib())
 }
 
 fn nth(first: Ipv4Addr, at: usize) -> Ipv4Addr {
@@ -178,7 +208,7 @@ impl Bench {
         (lost.load(Ordering::Relaxed), asked)
     }
 
-    fn measure(&self, name: &str, pid: u32, began: Instant) {
+    fn measure(&self, name: &str, pid: u32, (began, kernel): (Instant, f64)) {
         // The last Service has no pod that answers, but its rule is written with the others'.
         while ask(service(0)).is_none() {
             assert!(
@@ -189,29 +219,126 @@ impl Bench {
         }
         let (whole, used) = (began.elapsed().as_secs_f64(), cpu_s(pid).unwrap());
         std::thread::sleep(Duration::from_secs(1));
+        let rules = kernel_mib() - kernel;
         let before = cpu_s(pid).unwrap();
         let (p50, p99) = self.lags();
         let each_ms = (cpu_s(pid).unwrap() - before) * 1000.0 / CHANGES as f64;
-        // The median: a question that is lost takes as long as its client waits.
-        let time = |address: SocketAddr| {
-            let once = |_| {
-                let began = Instant::now();
-                ask(address);
-                began.elapsed().as_micros()
-            };
-            let mut took: Vec<u128> = (0..1000).map(once).collect();
-            took.sort_unstable();
-            took[500]
-        };
-        let (through, without) = (time(service(1)), time((PODS[0], 8080).into()));
+        let (through, without) = (median_us(service(1)), median_us((PODS[0], 8080).into()));
         let (lost, asked) = self.lost();
         println!(
             "| {} | {name} | {whole:.2} s, {used:.2} s | {p50:.1} / {p99:.1} ms | {each_ms:.1} ms | {through} / {without} us | \
-             {lost} of {asked} | {} MiB |",
+             {lost} of {asked} | {} + {rules:.0} MiB |",
             self.services,
             resident_mib(pid).unwrap(),
         );
     }
+}
+
+/// From the call that changes a Service until the DNS server answers accordingly.
+fn names(bench: &mut Bench) {
+    bench.apart.start_as("dns", "dns", &["listen=127.0.0.1:53"]).unwrap();
+    let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    socket.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
+    let lag = |n: usize| {
+        let (name, began) = (format!("n{n:03}"), Instant::now());
+        let service = json!({"metadata": {"name": name, "namespace": "default"}, "spec": {"ports": [{"port": 80}]}});
+        bench
+            .runtime
+            .block_on(bench.client.create::<Service>(&serde_json::from_value(service).unwrap()))
+            .unwrap();
+        // RFC 1035, 4.1: one question for an address; the eighth byte of the answer counts its records.
+        let question = format!(
+            "id\0\0\0\x01\0\0\0\0\0\0\x04{name}\x07default\x03svc\x07cluster\x05local\0\0\x01\0\x01"
+        );
+        let mut answer = [0; 512];
+        while answer[7] == 0 {
+            assert!(began.elapsed() < PATIENCE, "no name:\n{}", bench.apart.log("dns"));
+            socket.send_to(question.as_bytes(), "127.0.0.1:53").unwrap();
+            let _not_started = socket.recv(&mut answer);
+        }
+        began.elapsed()
+    };
+    lag(CHANGES);
+    let mut lags: Vec<_> = (0..CHANGES).map(lag).collect();
+    lags.sort_unstable();
+    println!(
+        "\nA new Service among {} has its name after p50 {:.1?}, p99 {:.1?}.",
+        bench.services,
+        lags[CHANGES / 2],
+        lags[CHANGES * 99 / 100 - 1]
+    );
+}
+
+/// A question from pod to pod that one policy allows, without and with many policies for the node's other pods.
+fn policies(bench: &mut Bench) {
+    let plug = |n: u8| {
+        let pod = Neighbour::new(&format!("veth{n}"), &format!("10.244.{n}.2/24")).unwrap();
+        run(&format!("ip addr add 10.244.{n}.1/24 dev veth{n}"));
+        pod.run("ip", &["route", "add", "default", "via", &format!("10.244.{n}.1")]).unwrap();
+        pod
+    };
+    let (from, to, address) = (plug(1), plug(2), Ipv4Addr::new(10, 244, 2, 2));
+    within(&to, || serve(address));
+    bench.apart.start_as("proxy", "proxy", &["pod_routes=false"]).unwrap();
+    let create = |kind: Kind, object: Value| {
+        bench
+            .runtime
+            .block_on(bench.client.create_raw(&kind, "default", "", "", object.to_string().into()))
+            .unwrap();
+    };
+    create(Kind::of::<ServiceAccount>(), json!({"metadata": {"name": "default"}}));
+    for n in 1..=102 {
+        let name = format!("p{n}");
+        create(
+            Kind::of::<Pod>(),
+            json!({"metadata": {"name": name, "labels": {"pod": name}},
+            "spec": {"nodeName": "n1", "containers": [{"name": "c", "image": "i"}]}}),
+        );
+        let status = json!({"status": {"phase": "Running", "podIP": format!("10.244.{n}.2")}});
+        bench
+            .runtime
+            .block_on(bench.client.patch::<Pod>("default", &name, "status", Patch::Merge(status)))
+            .unwrap();
+    }
+    let allow = |pod: usize, port: usize| {
+        let of = |n: usize| json!({"matchLabels": {"pod": format!("p{n}")}});
+        create(
+            Kind::of::<NetworkPolicy>(),
+            json!({"metadata": {"name": format!("p{pod}-{port}")},
+            "spec": {"podSelector": of(pod), "ingress": [{"from": [{"podSelector": of(1)}], "ports": [{"port": port}]}]}}),
+        );
+    };
+    let until = |answers: bool| {
+        let began = Instant::now();
+        while within(&from, || ask((address, 8080).into())).is_some() != answers {
+            assert!(
+                began.elapsed() < PATIENCE,
+                "no policy in force:\n{}",
+                bench.apart.log("proxy")
+            );
+        }
+    };
+    until(true);
+    allow(2, 1);
+    for others in [0, 1000] {
+        until(false);
+        (1..=others).for_each(|n| allow(3 + n % 100, n));
+        // The last one: when it is in force, all are.
+        allow(2, 8080);
+        until(true);
+        let took = within(&from, || median_us((address, 8080).into()));
+        println!(
+            "Beside {others} policies for other pods, a question that a policy allows takes {took} us."
+        );
+        bench
+            .runtime
+            .block_on(bench.client.delete::<NetworkPolicy>("default", "p2-8080", Delete::default()))
+            .unwrap();
+    }
+}
+
+fn within<T: Send>(pod: &Neighbour, job: impl FnOnce() -> T + Send) -> T {
+    integration_tests::neighbour::within(pod.namespace().trim_start_matches("--net="), job).unwrap()
 }
 
 /// kube-proxy as its own users start it; what sets limits of the kernel is left out.
@@ -241,13 +368,13 @@ fn main() {
     let peer = std::env::var_os("KUBERNETES_BIN").map(|bin| PathBuf::from(bin).join("kube-proxy"));
     println!(
         "| Services of {ENDPOINTS} endpoints | proxy | all rules: time, processor time | change to rule, p50 / p99 | processor time \
-         for it | a question through a Service / without | others' connections lost | memory |\n|---:|---|---:|---:|---:|---:|---:|---:|"
+         for it | a question through a Service / without | others' connections lost | memory, process + kernel |\n|---:|---|---:|---:|---:|---:|---:|---:|"
     );
     // Of the words behind `--`, or all.
     let sizes: Vec<usize> = std::env::args().filter_map(|word| word.parse().ok()).collect();
     for services in if sizes.is_empty() { vec![10, 1000, 10_000] } else { sizes } {
         let mut bench = Bench::start(services);
-        let began = Instant::now();
+        let began = begin();
         let settings = ["pod_routes=false", "network_policies=false"];
         let pid = bench.apart.start_as("proxy", "proxy", &settings).unwrap();
         bench.measure("ironclad", pid, began);
@@ -255,7 +382,7 @@ fn main() {
         run("nft flush ruleset");
         if let Some(program) = &peer {
             bench.put(0, &PODS[..1]);
-            let began = Instant::now();
+            let began = begin();
             let mut child = kube_proxy(program, &bench.apart);
             bench.measure("kube-proxy", child.id(), began);
             child.kill().and_then(|()| child.wait()).unwrap();
@@ -264,4 +391,7 @@ fn main() {
         drop(bench);
         run("ip link del uplink");
     }
+    let mut bench = Bench::start(1000);
+    names(&mut bench);
+    policies(&mut bench);
 }

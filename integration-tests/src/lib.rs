@@ -141,11 +141,20 @@ impl Cluster {
         self.ironclad(&["down", "--purge"]).map(drop)
     }
 
+    /// What a command of `ironclad` prints for this cluster.
+    ///
+    /// # Errors
+    /// When it fails.
+    pub fn says(&self, arguments: &[&str]) -> anyhow::Result<String> {
+        Ok(String::from_utf8(self.ironclad(arguments)?.stdout)?)
+    }
+
     fn ironclad(&self, arguments: &[&str]) -> anyhow::Result<Output> {
         let output = Command::new(program("ironclad")?)
-            .args(arguments)
+            .args(&arguments[..1])
             .arg("--data-dir")
             .arg(self.dir())
+            .args(&arguments[1..])
             .output()?;
         if !output.status.success() {
             bail!(

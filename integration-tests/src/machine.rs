@@ -58,18 +58,21 @@ pub fn trials_lacking(lacks: &[&'static str], tests: Vec<Test>) -> Vec<Trial> {
 /// The same for tests with needs that differ: what is lacked stands before each.
 #[must_use]
 pub fn trials_each(tests: Vec<(Vec<&'static str>, Test)>) -> Vec<Trial> {
-    let trial = |(lacks, (name, test)): (Vec<&'static str>, Test)| {
-        let run = move || {
-            let ended = own_network().context("no network namespace").and_then(|()| test());
-            ended.map_err(|error| Failed::from(format!("{error:#}")))
-        };
-        let ignored = !lacks.is_empty();
-        if let Ok(mut lacking) = LACKING.lock() {
-            lacking.extend(lacks);
-        }
-        Trial::test(name, run).with_ignored_flag(ignored)
-    };
-    tests.into_iter().map(trial).collect()
+    tests.into_iter().map(|(lacks, (name, test))| trial_lacking(&lacks, name, test)).collect()
+}
+
+/// One test in a network of its own, ignored if anything is lacked.
+#[must_use]
+pub fn trial_lacking(
+    lacks: &[&'static str],
+    name: impl Into<String>,
+    test: impl FnOnce() -> anyhow::Result<()> + Send + 'static,
+) -> Trial {
+    if let Ok(mut lacking) = LACKING.lock() {
+        lacking.extend(lacks);
+    }
+    let run = move || own_network().context("no network namespace").and_then(|()| test());
+    trial(name, run).with_ignored_flag(!lacks.is_empty())
 }
 
 /// Runs the async body of a test.

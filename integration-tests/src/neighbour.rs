@@ -38,6 +38,21 @@ pub fn addition<'a>(address: &'a str, interface: &'a str) -> Vec<&'a str> {
     words[..if address.contains(':') { 6 } else { 5 }].to_vec()
 }
 
+/// Does something in the network namespace of this file.
+///
+/// # Errors
+/// When it cannot be entered.
+pub fn within<T: Send>(network: &str, job: impl FnOnce() -> T + Send) -> anyhow::Result<T> {
+    let network = std::fs::File::open(network)?;
+    let inside = || {
+        // This thread is of no other use afterwards.
+        nix::sched::setns(network, nix::sched::CloneFlags::CLONE_NEWNET)?;
+        Ok(job())
+    };
+    std::thread::scope(|scope| scope.spawn(inside).join())
+        .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
 impl Neighbour {
     /// A machine with this address (and the length of its network's prefix) on `eth0`, the other end of which is `port` here.
     ///

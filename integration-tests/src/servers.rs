@@ -281,10 +281,13 @@ pub struct Rest {
 
 impl Rest {
     /// The same with one more header in each request.
+    ///
+    /// # Panics
+    /// When no header can have the value.
     #[must_use]
-    pub fn with(&self, name: &'static str, value: &'static str) -> Self {
+    pub fn with(&self, name: &'static str, value: &str) -> Self {
         let mut other = self.clone();
-        other.headers.append(name, hyper::header::HeaderValue::from_static(value));
+        other.headers.append(name, value.parse().expect("the value of a header"));
         other
     }
 

@@ -154,7 +154,7 @@ pub fn run_network(arguments: &str, limit: Duration) -> anyhow::Result<String> {
     copy_modules(
         &all,
         &root,
-        &[&["net/netfilter", "net/ipv4", "net/ipv6", "lib"], &drivers[..]].concat(),
+        &[&["net/netfilter", "net/ipv4", "net/ipv6", "net/sctp", "lib"], &drivers[..]].concat(),
     )?;
     let init = format!(
         "#!/bin/busybox sh

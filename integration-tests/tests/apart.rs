@@ -29,6 +29,7 @@ pub(crate) fn trials() -> Vec<Trial> {
     machine::trials(vec![
         ("root_node_daemons_apart_outlive_each_other", || machine::block_on(whole())),
         ("root_node_one_of_two_controller_managers_leads", || machine::block_on(leaders())),
+        ("root_node_runs_static_pods_without_a_cluster", || machine::block_on(alone())),
     ])
 }
 
@@ -141,12 +142,61 @@ async fn whole() -> anyhow::Result<()> {
     hub(&mut apart, &seen, "apiserver").await.context("apiserver")?;
     hub(&mut apart, &seen, "store").await.context("store")?;
 
-    apart.all_run()?;
     let answered = load.stop().await?;
     println!("{answered} requests while each daemon was dead once, none failed");
+    upgrade(&mut apart, &seen, &address).await.context("upgrade")?;
+    apart.all_run()?;
     for daemon in DAEMONS {
         check_log(&apart.log(daemon), EXPECTED).context(daemon)?;
     }
+    Ok(())
+}
+
+/// Each daemon in turn ends in good order and starts again, as `ironclad install` has it done.
+async fn upgrade(apart: &mut Apart, seen: &Seen, address: &str) -> anyhow::Result<()> {
+    let (before, load) = (ids(&seen.pods("web")), Load::start(address));
+    for daemon in DAEMONS {
+        apart.stop(daemon)?;
+        apart.start(daemon)?;
+        let note = json!({"metadata": {"annotations": {daemon: "upgraded"}}});
+        soon("a write", async || seen.merge::<Service>("web", note.clone()).await).await?;
+    }
+    scale(seen, "solo", 3).await?;
+    seen.ready_pods("solo", 3).await?;
+    let notes = seen.client.get::<Service>("default", "web").await?.metadata.annotations;
+    ensure!(notes.unwrap_or_default().len() == DAEMONS.len(), "an acknowledged write is lost");
+    ensure!(ids(&seen.pods("web")) == before, "containers were started again");
+    println!("{} requests while each daemon was replaced, none failed", load.stop().await?);
+    Ok(())
+}
+
+/// A static pod runs before there is an API server, again when its file comes back, and has its logs once there is one.
+async fn alone() -> anyhow::Result<()> {
+    let (mut apart, dir) = (Apart::prepare()?, tempfile::tempdir()?);
+    let (file, hidden) = (dir.path().join("own.json"), dir.path().join(".own.json"));
+    let env = json!([{"name": "DRAIN_SECONDS", "value": "4"}]);
+    let pod = crate::pods::pod(
+        "own",
+        json!({"hostNetwork": true, "containers": [{"name": "c", "env": env}]}),
+    );
+    std::fs::write(&file, pod.to_string())?;
+    apart.start_as(
+        "node-agent",
+        "node-agent",
+        &[&format!("static_pods_dir={}", dir.path().display())],
+    )?;
+    let is_ready = async || fetch("127.0.0.1:8080", "/readyz").await;
+    soon("it runs", is_ready).await?;
+    std::fs::rename(&file, &hidden)?;
+    soon("it is ending", async || is_ready().await.err().context("not yet")).await?;
+    std::fs::rename(&hidden, &file)?;
+    apart.start("store")?;
+    apart.start("apiserver")?;
+    soon("it runs again", is_ready).await?;
+    let (own, data) = (integration_tests::program("ironclad")?, apart.kubeconfig()?);
+    let words = ["logs", "own-n1", "--data-dir", &data.to_string_lossy()];
+    let said = soon("its log", async || machine::output(&own.to_string_lossy(), &words)).await?;
+    ensure!(said.contains("listening"), "{said}");
     Ok(())
 }
 

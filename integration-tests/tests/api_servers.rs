@@ -85,9 +85,6 @@ async fn compacted() -> anyhow::Result<()> {
     }
     let (_, page) = rest.ask(Method::GET, &format!("{MAPS}?limit=1"), "").await?;
     let token = page["metadata"]["continue"].as_str().context("one page")?.to_owned();
-    let change = json!({"data": {"key": "second"}}).to_string();
-    let (code, answer) = rest.ask(Method::PATCH, &format!("{MAPS}/a"), change).await?;
-    ensure!(code == 200, "{code} {answer}");
     let next = format!("{MAPS}?limit=1&continue={token}");
     let too_old = async || {
         let (code, answer) = rest.ask(Method::GET, &next, "").await?;

@@ -101,6 +101,9 @@ async fn answer(request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Inf
             json!({"allowed": false, "status": {"message": said}})
         }
         "/convert" => convert(asked),
+        _ if !head.headers.contains_key("x-remote-user") => {
+            return Ok(Response::builder().status(401).body(Full::default()).unwrap());
+        }
         "/apis/wardle.example.com/v1alpha1" => {
             let row = json!({"name": "flunders", "singularName": "flunder", "kind": "Flunder", "namespaced": true,
                 "verbs": ["get", "list"], "shortNames": ["fl"]});

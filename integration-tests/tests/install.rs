@@ -134,7 +134,7 @@ fn image() -> anyhow::Result<()> {
     std::fs::create_dir_all(&system)?;
     machine::output("cp", &["-r", "/lib/systemd/system", &system.display().to_string()])?;
     let units = DAEMONS.map(|daemon| format!("ironclad-{daemon}.service"));
-    let words = ["verify", "--man=no", "--root", &place];
+    let words = ["verify", "--man=no", "--root", &place, "renew-ironclad.timer"];
     let output = Command::new("systemd-analyze").args(words).args(&units).output()?;
     let said = String::from_utf8(output.stderr)?;
     ensure!(output.status.success() && said.is_empty(), "systemd does not like it: {said}");
@@ -142,6 +142,11 @@ fn image() -> anyhow::Result<()> {
         let wanted = root.path().join("etc/systemd/system/multi-user.target.wants").join(unit);
         ensure!(wanted.is_symlink(), "{unit} is not enabled");
     }
+
+    let certificate = root.path().join("etc/ironclad/pki/apiserver.crt");
+    std::fs::remove_file(&certificate)?;
+    ironclad(&[&["install", "--certificates"], &into[..]].concat())?;
+    ensure!(certificate.exists(), "the timer's command makes no certificate");
 
     // Settings stay as somebody has written them, and those that the daemon would refuse stop an upgrade.
     let settings = root.path().join("etc/ironclad/scheduler.toml");

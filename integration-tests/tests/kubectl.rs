@@ -107,7 +107,7 @@ impl Terminal {
         let cluster = Cluster::with_node()?;
         cluster.up()?;
         let terminal = Self { cluster };
-        let demo = std::fs::read(machine::images().join("ironclad-demo"))?;
+        let demo = machine::images().join("ironclad-demo");
         let archive = node_agent::images::pack("mine:1", &demo, "demo")?;
         let (tar, yaml) = (terminal.path("mine.tar"), terminal.path("pods.yaml"));
         archive.write(std::fs::File::create(&tar)?)?;
@@ -491,6 +491,13 @@ const VERBS: &[(&str, &str)] = &[
     ("create cronjob cj --image=web:1 --schedule=*/5_*_*_*_*", "created"),
     ("create -f NODE", "node/far created"),
     ("taint node far k=v:NoSchedule", "tainted"),
+    ("create -f ASKED", "ann created"),
+    ("certificate approve ann", "ann approved"),
+    ("wait csr/ann --for=jsonpath={.status.certificate}", "condition met"),
+    ("get csr ann", "Approved,Issued"),
+    ("delete -f ASKED", "deleted"),
+    ("create -f ASKED", "ann created"),
+    ("certificate deny ann", "ann denied"),
     ("cordon far", "cordoned"),
     ("uncordon far", "uncordoned"),
     ("drain far --ignore-daemonsets", "drained"),
@@ -524,7 +531,14 @@ fn verbs() -> anyhow::Result<()> {
     let three = WEB.replace("replicas: 2", "replicas: 3");
     let more = format!("{WEB}{EXTRA}");
     std::fs::create_dir(terminal.path("kustomize"))?;
+    let (_key, request) = auth::request::make(&auth::pki::Subject::client("ann", None))?;
+    let spec = json!({"request": k8s_openapi::ByteString(request.into()), "usages": ["client auth"],
+        "signerName": "kubernetes.io/kube-apiserver-client"});
+    let asked = json!({"apiVersion": "certificates.k8s.io/v1", "kind": "CertificateSigningRequest",
+        "metadata": {"name": "ann"}, "spec": spec})
+    .to_string();
     let files = [
+        ("ASKED", "asked.json", asked.as_str()),
         ("WEB3", "web3.yaml", three.as_str()),
         ("WEB", "web.yaml", WEB),
         ("MORE", "more.yaml", &more),

@@ -1,4 +1,4 @@
-//! The lab of deploy/compose, as small as it can be: a machine of the control plane and a worker, by the very script that people
+//! The lab of deploy/compose, three machines of the control plane and three workers, by the very script that people
 //! run. Docker is started for it, below a directory of its own.
 #![allow(clippy::disallowed_methods)] // a test as a whole
 
@@ -14,7 +14,7 @@ use nix::unistd::Pid;
 
 /// How long Docker may take to start, and the cluster to do what it is asked.
 const PATIENCE: Duration = Duration::from_secs(60);
-const MACHINES: [&str; 2] = ["control1", "worker1"];
+const MACHINES: [&str; 6] = ["control1", "control2", "control3", "worker1", "worker2", "worker3"];
 
 pub(crate) fn trials() -> Vec<Trial> {
     let mut lacks = machine::lacks();
@@ -24,7 +24,7 @@ pub(crate) fn trials() -> Vec<Trial> {
     if !compose || !["dockerd", "docker", "busybox"].into_iter().all(has) {
         lacks.push("Docker with compose, and busybox");
     }
-    machine::trials_lacking(&lacks, vec![("root_docker_lab_of_two_machines", lab)])
+    machine::trials_lacking(&lacks, vec![("root_docker_lab_of_six_machines", lab)])
 }
 
 /// A Docker of our own, in our network and with mounts of its own.
@@ -100,7 +100,7 @@ fn soon<T>(what: &str, mut look: impl FnMut() -> anyhow::Result<T>) -> anyhow::R
 fn lab() -> anyhow::Result<()> {
     let docker = Docker::start()?;
     let ironclad = program("ironclad")?.display().to_string();
-    let said = docker.run(&script(), &[&["up", ironclad.as_str()], &MACHINES[..]].concat())?;
+    let said = docker.run(&script(), &["up", &ironclad])?;
     println!("{said}");
 
     let hello = std::fs::read_to_string(project("docs/examples/hello.yaml"))?;
@@ -119,9 +119,7 @@ fn lab() -> anyhow::Result<()> {
     }
 
     // Power goes, and comes back.
-    for machine in MACHINES {
-        docker.run("docker", &["restart", "--time", "0", machine])?;
-    }
+    docker.run("docker", &[&["restart", "--time", "0"], &MACHINES[..]].concat())?;
     for machine in MACHINES {
         soon("the Service answers again", || page(machine)).context(machine)?;
     }

@@ -7,11 +7,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use client::transport::Kind;
+use integration_tests::load::Load;
 use integration_tests::members::soon;
 use integration_tests::neighbour::Neighbour;
 use integration_tests::{Cluster, Seen, machine, name, program};
 use k8s_openapi::api::apps::v1::DaemonSet;
-use k8s_openapi::api::core::v1::{ConfigMap, Node, Service, ServiceAccount};
+use k8s_openapi::api::core::v1::{ConfigMap, Node, Pod, Service, ServiceAccount};
 use k8s_openapi::api::rbac::v1::ClusterRoleBinding;
 use libtest_mimic::Trial;
 use serde_json::{Value, json};
@@ -46,12 +47,27 @@ pub(crate) fn trials() -> Vec<Trial> {
 struct Joined {
     machine: Neighbour,
     dir: tempfile::TempDir,
+    /// Variables that make its clock wrong.
+    clock: Vec<String>,
 }
 
 impl Joined {
     /// Joins with the command that `ironclad token create` has printed.
     fn new(name: &str, machine: Neighbour, command: &str) -> anyhow::Result<Self> {
-        let joined = Self { machine, dir: tempfile::tempdir()? };
+        Self::skewed(name, machine, command, 0)
+    }
+
+    /// The same with a clock that is so many seconds ahead. Only for our daemons: containerd asks the kernel itself.
+    fn skewed(name: &str, machine: Neighbour, command: &str, ahead_s: i32) -> anyhow::Result<Self> {
+        let library = "LD_PRELOAD=/usr/$LIB/faketime/libfaketimeMT.so.1".to_owned();
+        let wrong = [
+            library,
+            format!("FAKETIME={ahead_s:+}"),
+            "FAKETIME_DONT_FAKE_MONOTONIC=1".into(),
+            "FAKETIME_DISABLE_SHM=1".into(),
+        ];
+        let clock = if ahead_s == 0 { Vec::new() } else { wrong.into() };
+        let joined = Self { machine, dir: tempfile::tempdir()?, clock };
         let words: Vec<&str> = command.split_whitespace().skip(1).collect();
         joined.ironclad(&[&words[..], &["--detach", "--node-name", name]].concat())?;
         Ok(joined)
@@ -60,7 +76,8 @@ impl Joined {
     fn ironclad(&self, words: &[&str]) -> anyhow::Result<String> {
         let dir = self.dir.path().display().to_string();
         let own = program("ironclad")?.display().to_string();
-        self.machine.run(&own, &[words, &["--data-dir", &dir]].concat())
+        let clock: Vec<&str> = self.clock.iter().map(String::as_str).collect();
+        self.machine.run("env", &[&clock[..], &[&own], words, &["--data-dir", &dir]].concat())
     }
 
     /// Kills the node's process as a power cut would.
@@ -136,7 +153,7 @@ async fn everywhere(
     }
 }
 
-/// Three machines with a control plane each. The first one leads everything, and is killed.
+/// Three machines with a control plane each, and clocks a minute apart. The first one leads everything, and is killed.
 async fn survives() -> anyhow::Result<()> {
     machine::output("ip", &["link", "add", "switch", "type", "bridge"])?;
     machine::output("ip", &["addr", "add", "10.77.0.1/24", "dev", "switch"])?;
@@ -154,8 +171,9 @@ async fn survives() -> anyhow::Result<()> {
     let words = ["token", "create", "--control-plane", "--data-dir", &dir];
     let words = machine::output(&own, &words)?;
     let [second, third] = machines;
-    let second = Joined::new("n2", second?, &words)?;
-    let third = Joined::new("n3", third?, &words)?;
+    let second = Joined::skewed("n2", second?, &words, 60)?;
+    let third = Joined::skewed("n3", third?, &words, -60)?;
+    skewed(&cluster.seen().await?).await?;
     cluster.seen().await?.client.create(&map("before")).await?;
 
     cluster.kill()?;
@@ -194,6 +212,25 @@ async fn survives() -> anyhow::Result<()> {
     soon("the third answers again", read).await?.context("it reads what is old")?;
     drop((second, third));
     Ok(())
+}
+
+/// Nodes whose clocks differ run pods, and are ready.
+async fn skewed(seen: &Seen) -> anyhow::Result<()> {
+    seen.create::<DaemonSet>(crate::sets::set("web", &Value::Null)).await?;
+    let pods = seen.ready_pods("web", 3).await?;
+    let began = |pod: &Value| pod["status"]["startTime"].as_str()?.parse::<jiff::Timestamp>().ok();
+    let began = || pods.iter().filter_map(began).map(jiff::Timestamp::as_second);
+    ensure!(
+        began().max() > began().min().map(|s| s + 100),
+        "the clocks agree: is libfaketime there?"
+    );
+    for pod in &pods {
+        seen.client
+            .delete::<Pod>("default", name(pod), client::transport::Delete::default())
+            .await?;
+    }
+    crate::sets::renewed(seen, "web", 3, &pods).await?;
+    ready(seen, &["n1", "n2", "n3"]).await
 }
 
 fn map(name: &str) -> ConfigMap {
@@ -241,7 +278,7 @@ fn own_images(near: &Joined, first: &str) -> anyhow::Result<()> {
     let images = near.ironclad(&["image", "ls", "ironclad/demo"])?;
     ensure!(images.contains("docker.io/ironclad/demo   0.1.0"), "{images}");
     let archive = near.dir.path().join("mine.tar");
-    let demo = std::fs::read(machine::images().join("ironclad-demo"))?;
+    let demo = machine::images().join("ironclad-demo");
     node_agent::images::pack("mine:1", &demo, "demo")?.write(std::fs::File::create(&archive)?)?;
     let loaded = near.ironclad(&["image", "load", &archive.display().to_string()])?;
     ensure!(loaded == "docker.io/library/mine:1 loaded into node near\n", "{loaded}");
@@ -307,9 +344,10 @@ async fn joined() -> anyhow::Result<()> {
 
     own_images(&near, &dir)?;
 
-    // Killed, a node comes back with what it has, and its pods have not noticed.
-    far.kill()?;
-    far.ironclad(&["join", "--detach"])?;
+    // Killed, a node comes back with what it has, and its pods and their clients have not noticed.
+    let load = Load::start(&format!("{address}:80"));
+    back_with_an_old_certificate(&cluster, &far).await?;
+    println!("{} requests while a node was killed, none failed", load.stop().await?);
     everywhere("after a kill", || far.who(&format!("http://{address}/"))).await?;
     let after = seen.ready_pods("web", NODES.len()).await?;
     let restarts = |pods: &[serde_json::Value]| -> Vec<String> {
@@ -322,6 +360,50 @@ async fn joined() -> anyhow::Result<()> {
     let wrong = words.replace("sha256:", "sha256:0");
     let refused = Joined::new("stranger", plug(STRANGER)?, &wrong);
     ensure!(refused.is_err_and(|e| format!("{e:#}").contains("no authority with the fingerprint")));
+    cluster.check_log(&[])?;
+    removed(&seen, &dir).await?;
     drop((near, far));
-    cluster.check_log(&[])
+    Ok(())
+}
+
+/// Kills a node, and starts it as if most of a year had passed.
+async fn back_with_an_old_certificate(cluster: &Cluster, far: &Joined) -> anyhow::Result<()> {
+    far.kill()?;
+    let (now, pki) = (jiff::Timestamp::now().as_second(), far.dir.path().join("pki"));
+    let authority =
+        auth::cluster::read_pair(&cluster.dir().join("pki"), "ca")?.context("no authority")?;
+    let subject = auth::pki::Subject::client("system:node:far", Some("system:nodes"));
+    let old = auth::pki::Authority::load(&authority)?.issue(
+        &subject,
+        now - 364 * 86400,
+        auth::pki::LEAF_LIFE,
+    )?;
+    auth::cluster::write_pair(&pki, "node", &old)?;
+    far.ironclad(&["join", "--detach"])?;
+    soon("the certificate is renewed", async || {
+        let (_, until) = auth::pki::life(&std::fs::read_to_string(pki.join("node.crt"))?)?;
+        ensure!(until > now + 300 * 86400);
+        Ok(())
+    })
+    .await
+}
+
+/// A node is drained and forgotten.
+async fn removed(seen: &Seen, dir: &str) -> anyhow::Result<()> {
+    let own = program("ironclad")?.display().to_string();
+    let ironclad = |words: &[&str]| machine::output(&own, &[words, &["--data-dir", dir]].concat());
+    let mut spec = crate::sets::set("alone", &Value::Null)["spec"]["template"]["spec"].take();
+    spec["nodeName"] = "far".into();
+    let metadata = json!({"name": "alone", "namespace": "default", "labels": {"app": "alone"}});
+    seen.create::<Pod>(json!({"metadata": metadata, "spec": spec})).await?;
+    seen.ready_pods("alone", 1).await?;
+    ensure!(ironclad(&["node", "drain", "far"]).is_err(), "a pod that nobody makes again is lost");
+    ironclad(&["node", "remove", "--force", "far"])?;
+    ensure!(
+        seen.client.get::<Pod>("default", "alone").await.is_err_and(|error| error.is_not_found())
+    );
+    ensure!(!ironclad(&["get", "nodes"])?.contains("far"), "it has registered again");
+    let status = ironclad(&["cluster", "status"])?;
+    ensure!(status.contains("leader") && !status.contains(" 3 nodes"), "{status}");
+    Ok(())
 }

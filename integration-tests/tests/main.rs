@@ -10,6 +10,7 @@ mod cgroup2;
 mod claims;
 mod converge;
 mod faults;
+mod foreign;
 mod helm;
 mod install;
 mod kills;
@@ -34,6 +35,7 @@ mod store_for_kubernetes;
 mod store_import;
 mod store_pages;
 mod store_repair;
+mod stories;
 mod unreliable;
 mod workloads;
 
@@ -54,6 +56,7 @@ fn main() -> ExitCode {
         claims::trials(),
         converge::trials(),
         faults::trials(),
+        foreign::trials(),
         helm::trials(),
         install::trials(),
         kills::trials(),
@@ -78,6 +81,7 @@ fn main() -> ExitCode {
         store_import::trials(),
         store_pages::trials(),
         store_repair::trials(),
+        stories::trials(),
         unreliable::trials(),
         workloads::trials(),
     ];

@@ -28,6 +28,7 @@ use tokio_util::sync::CancellationToken;
 
 mod host_ports;
 mod local;
+mod sctp;
 mod space;
 
 use space::{MAC, Space, TIMEOUT, ask, ask_often, begin, ip};
@@ -60,6 +61,8 @@ const CASES: [Case; 8] = [
 /// What runs inside the machine.
 pub(crate) fn main() -> ExitCode {
     cases(Mode::Ipvs);
+    alone(|| sctp::reach(Mode::Ipvs));
+    alone(|| sctp::reach(Mode::Nftables));
     alone(schedulers);
     alone(turns);
     ExitCode::SUCCESS

@@ -117,14 +117,23 @@ async fn resizes() -> anyhow::Result<()> {
         ensure!(bounds(&pod, "b")? == (quota_us, bytes), "{:?}", bounds(&pod, "b"));
     }
 
-    // More than the node has: all stays as it is, also over the agent's death.
-    resize(&seen, "a", of("900", "80Mi")).await?;
+    ensure!(resize(&seen, "a", of("900", "80Mi")).await.is_err(), "more than the node has");
+    // More than is left: all stays as it is, also over the agent's death.
+    let node = seen.one::<Node>("", "n1").context("no node")?;
+    let cpu = api::quantity::Quantity::parse(
+        node["status"]["allocatable"]["cpu"].as_str().unwrap_or_default(),
+    );
+    let most = format!("{}m", cpu.map_err(anyhow::Error::msg)?.milli_value() - 400);
+    let other = json!({"terminationGracePeriodSeconds": 0, "containers": [{"name": "a", "resources": of(&most, "50Mi")}]});
+    seen.create::<Pod>(self::pod("other", other)).await?;
+    seen.ready_pods("other", 1).await?;
+    resize(&seen, "a", of("500m", "80Mi")).await?;
     for round in 0..2 {
         let pod = seen
-            .until("the resize is infeasible", |seen| {
+            .until("the resize is deferred", |seen| {
                 let pod = seen.one::<Pod>("default", "sized")?;
                 let pending = condition(&pod, "PodResizePending")?;
-                (pending["reason"] == "Infeasible").then_some(pod)
+                (pending["reason"] == "Deferred").then_some(pod)
             })
             .await?;
         ensure!(container(&pod, "a")["resources"] == of("200m", "80Mi"), "{}", pod["status"]);
@@ -135,6 +144,8 @@ async fn resizes() -> anyhow::Result<()> {
             seen = cluster.seen().await?;
         }
     }
+    seen.client.delete::<Pod>("default", "other", Delete::default()).await?;
+    resized(&seen, "a", &of("500m", "80Mi")).await?;
     resize(&seen, "a", of("100m", "70Mi")).await?;
     let pod = resized(&seen, "a", &of("100m", "70Mi")).await?;
     ensure!(bounds(&pod, "a")? == (10_000, 70 << 20), "{:?}", bounds(&pod, "a"));

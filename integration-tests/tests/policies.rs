@@ -94,6 +94,29 @@ fn expect(what: &str, pods: &[Probe], wanted: [&str; 9]) -> anyhow::Result<()> {
     }
 }
 
+/// A pod that takes the address of another is not heard with it.
+fn forgery(forger: &Probe, other: &Probe, to: &Probe) -> anyhow::Result<()> {
+    let inside = || {
+        setns(std::fs::File::open(&to.network)?, CloneFlags::CLONE_NEWNET)?;
+        let ear = std::net::UdpSocket::bind((to.address, PORT))?;
+        ear.set_read_timeout(Some(LAG_MAX))?;
+        setns(std::fs::File::open(&forger.network)?, CloneFlags::CLONE_NEWNET)?;
+        let address = |verb| {
+            machine::output("ip", &["addr", verb, &format!("{}/32", other.address), "dev", "lo"])
+        };
+        address("add")?;
+        for source in [other.address, forger.address] {
+            std::net::UdpSocket::bind((source, 0))?.send_to(b"x", (to.address, PORT))?;
+        }
+        anyhow::ensure!(
+            ear.recv_from(&mut [0])?.1.ip() == forger.address,
+            "a forged source has passed"
+        );
+        address("del").map(drop)
+    };
+    std::thread::scope(|scope| scope.spawn(inside).join().expect("it does not panic"))
+}
+
 async fn tables() -> anyhow::Result<()> {
     let cluster = Cluster::with_node()?;
     cluster.up()?;
@@ -127,6 +150,8 @@ async fn tables() -> anyhow::Result<()> {
     let mut wanted = closed;
     wanted[4] = "X..XXXXXX";
     expect("y/b reaches x/a", &pods, wanted)?;
+
+    forgery(&pods[6], &pods[4], &pods[7])?;
 
     // Killed, the proxy finds its rules; they hold meanwhile.
     cluster.kill()?;

@@ -13,9 +13,24 @@ use crate::kubectl::registry;
 use crate::pods::pod;
 
 pub(crate) fn trials() -> Vec<Trial> {
-    machine::trials(vec![
-        ("root_node_pulls_from_mirrors_for_who_has_the_password", || machine::block_on(pulls())),
-        ("root_node_runs_handlers_and_begins_pods_anew", || machine::block_on(lives())),
+    let mut lacks = machine::lacks();
+    lacks.extend((!machine::answers("kubectl", &["version", "--client"])).then_some("kubectl"));
+    machine::trials_each(vec![
+        (
+            machine::lacks(),
+            (
+                "root_node_pulls_from_mirrors_for_who_has_the_password",
+                || machine::block_on(pulls()),
+            ),
+        ),
+        (
+            machine::lacks(),
+            ("root_node_runs_handlers_and_begins_pods_anew", || machine::block_on(lives())),
+        ),
+        (
+            lacks,
+            ("root_node_nests_mounts_and_serves_many_streams", || machine::block_on(streams())),
+        ),
     ])
 }
 
@@ -94,6 +109,8 @@ async fn lives() -> anyhow::Result<()> {
     }
     ensure!(used.exists(), "the handler's program did not run");
 
+    unwell(&seen).await?;
+
     // Its ConfigMap is gone by the time that it begins anew, and is not needed for that.
     seen.create::<ConfigMap>(
         json!({"metadata": {"name": "m", "namespace": "default"}, "data": {"k": "v"}}),
@@ -120,5 +137,76 @@ async fn lives() -> anyhow::Result<()> {
         after["initContainerStatuses"][0]["restartCount"] == 1 && after["podIP"] == before["podIP"],
         "{after:#}"
     );
+    cluster.check_log(&[])
+}
+
+/// A server that fails its probe and then ends with 0 has not done its work.
+async fn unwell(seen: &Seen) -> anyhow::Result<()> {
+    let probe = json!({"tcpSocket": {"port": 1}, "initialDelaySeconds": 1, "failureThreshold": 1});
+    let server = json!({"name": "c", "env": [{"name": "DRAIN_SECONDS", "value": "0"}], "livenessProbe": probe});
+    seen.create::<Pod>(pod(
+        "unwell",
+        json!({"restartPolicy": "OnFailure", "containers": [server]}),
+    ))
+    .await?;
+    until(seen, "unwell", |c| {
+        c["restartCount"] == 1 && c["lastState"]["terminated"]["exitCode"] == 0
+    })
+    .await
+    .map(drop)
+}
+
+async fn streams() -> anyhow::Result<()> {
+    let cluster = Cluster::with_node()?;
+    cluster.up()?;
+    let seen = cluster.seen().await?;
+    let mounts = [
+        ("box", "/bin/sh"),
+        ("box", "/bin/tar"),
+        ("box", "/bin/test"),
+        ("outer", "/a"),
+        ("inner", "/a/b/c"),
+    ];
+    let shell = |name, script: &str| {
+        pod(
+            name,
+            json!({
+                "restartPolicy": "OnFailure", "terminationGracePeriodSeconds": 0,
+                "volumes": [{"name": "box", "hostPath": {"path": "/bin/busybox"}}, {"name": "inner", "emptyDir": {}},
+                    {"name": "outer", "configMap": {"name": "kube-root-ca.crt"}}, {"name": "unused", "secret": {"secretName": "missing"}}],
+                "containers": [{"name": "c", "command": ["sh", "-c", script], "env": [{"name": "CODE", "value": "0"}],
+                    "readinessProbe": {"exec": {"command": ["/demo", "exit", "$(CODE)"]}},
+                    "volumeMounts": mounts.map(|(name, at)| json!({"name": name, "mountPath": at}))}],
+            }),
+        )
+    };
+    seen.create::<Pod>(shell(
+        "twice",
+        "cd /a/b/c; [ -e ran ] && echo second && exit; echo first; : >ran; /demo sleep 2; exit 1",
+    ))
+    .await?;
+    seen.create::<Pod>(shell("box", "/demo sleep 600")).await?;
+    let said = cluster.says(&["logs", "twice", "-f", "--restarts"])?;
+    ensure!(said == "first\nsecond\n", "{said:?}");
+    seen.ready_pods("box", 1).await?;
+
+    // None of them ends before all have begun.
+    let script = "cd /tmp; : >$$; until set -- *; [ $# = 100 ]; do /demo sleep 2; done; echo $#";
+    std::thread::scope(|scope| {
+        let all = [(); 100]
+            .map(|()| scope.spawn(|| cluster.says(&["exec", "box", "--", "sh", "-c", script])));
+        all.into_iter().try_for_each(|one| {
+            ensure!(one.join().expect("it does not panic")? == "100\n");
+            Ok(())
+        })
+    })?;
+
+    let at = |name: &str| cluster.dir().join(name).display().to_string();
+    let bytes: Vec<u8> = (0..8_u32 << 20).flat_map(u32::to_le_bytes).collect();
+    std::fs::write(at("there"), &bytes)?;
+    for [from, to] in [[&at("there"), "box:/a/b/c/file"], ["box:/a/b/c/file", &at("back")]] {
+        machine::output("kubectl", &["--kubeconfig", &at("admin.kubeconfig"), "cp", from, to])?;
+    }
+    ensure!(std::fs::read(at("back"))? == bytes, "another file has come back");
     cluster.check_log(&[])
 }

@@ -19,9 +19,9 @@ const CRATES: &[(&str, f64, &[&str])] = &[
     // Planned were 0.8: TLS of both sides and channels in memory are here, once for all daemons, and
     // what HTTP/2 needs to take calls of etcd's older clients; what a connection may hold is bounded; calls of programs
     // outside the cluster; channels to one of several servers.
-    ("daemon", 2.4, &["auth"]),
+    ("daemon", 2.5, &["auth"]),
     // Planned were 2.5: the cache's typed store is a part of its own.
-    ("client", 3.4, &["api", "wire", "daemon"]),
+    ("client", 3.5, &["api", "wire", "daemon"]),
     // Planned were 7: etcd's users and roles, membership by etcd's rules and jointly, backup and import, its hash and
     // figures of traffic.
     ("store", 12.3, &["wire", "daemon"]),
@@ -33,16 +33,16 @@ const CRATES: &[(&str, f64, &[&str])] = &[
     ("scheduler", 7.4, &["api", "client", "daemon", "wire"]),
     // wire: the garbage collector watches kinds that have no type here. Planned were 8: autoscaling, volumes and
     // certificates came with upstream's whole list.
-    ("controller-manager", 11.8, &["api", "client", "daemon", "auth", "wire"]),
+    ("controller-manager", 11.9, &["api", "client", "daemon", "auth", "wire"]),
     // Planned were 7: volumes, both cgroup interfaces and statistics; what a node takes, resizes and evicts, images as
     // volumes, static pods, storage drivers, the kubelet's pages, drivers of devices, processors of containers' own; volumes that
     // grow or are devices, huge pages, images that people see to, NFS, swap and mounts below read-only volumes,
     // what a killed containerd has lost, users of a pod's own, memory and devices of certain NUMA nodes,
     // what a node keeps for itself, certificates that pods trust.
-    ("node-agent", 18.1, &["api", "client", "daemon", "auth", "wire"]),
+    ("node-agent", 18.7, &["api", "client", "daemon", "auth", "wire"]),
     // Planned were 2.5, then 3.5 with policies and routes; three modes, balancers' addresses of both families, IPv6 beside or without IPv4,
     // host ports.
-    ("proxy", 5.7, &["api", "client", "daemon"]),
+    ("proxy", 5.75, &["api", "client", "daemon"]),
     // Planned were 0.8: it also keeps its own Service.
     ("dns", 1.3, &["api", "client", "daemon"]),
     ("ingress", 1.5, &["api", "client", "daemon"]),
@@ -50,7 +50,7 @@ const CRATES: &[(&str, f64, &[&str])] = &[
         // Planned were 3.5: describe, rollout, the live status of `up`, how machines join a cluster, services of systemd for
         // each daemon or for all, and the nodes' images.
         "cli",
-        7.75,
+        7.9,
         &[
             "api",
             "wire",

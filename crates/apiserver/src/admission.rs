@@ -120,6 +120,11 @@ async fn built_in(review: &mut Review<'_>) -> Result<(), ApiError> {
     limits::mutate(review);
     service_account::mutate(review).await?;
     pods::taint_new_nodes(review);
+    let names = |class| review.object["spec"].has(class);
+    if review.creates("", "pods") && (names("runtimeClassName") || names("priorityClassName")) {
+        // It may have been made a moment ago.
+        review.api.catch_up().await?;
+    }
     pods::priority(review)?;
     pods::default_tolerations(review);
     classes::defaults(review);

@@ -390,7 +390,9 @@ async fn discover(api: &Api, service: &Value, path: &str) -> Result<Value, (&'st
         let text = format!("failing or missing response from {}: {why}", way.url);
         ("FailedDiscoveryCheck", text)
     };
-    let answer = way.callee().ask(Method::GET, Vec::new(), CHECK_TIMEOUT).await;
+    let who =
+        [("x-remote-user", "system:kube-aggregator"), ("x-remote-group", auth::identity::MASTERS)];
+    let answer = way.callee().ask(Method::GET, &who, Vec::new(), CHECK_TIMEOUT).await;
     let (status, body) = answer.map_err(|error| failed(format!("{error:#}")))?;
     if !status.is_success() {
         return Err(failed(format!("bad status from {}: {}", way.url, status.as_u16())));

@@ -45,7 +45,7 @@ impl Default for StoreConfig {
         Self {
             endpoints: "http://127.0.0.1:2379".into(),
             tls: TlsFiles::default(),
-            compaction_interval_s: 300,
+            compaction_interval_s: 200,
         }
     }
 }

@@ -528,7 +528,7 @@ impl Objects for Service {
                 let manager = user.name.rsplit(':').next().unwrap_or_default().to_owned();
                 let options = WriteOptions { manager, ..WriteOptions::default() };
                 let action = Action::Patch {
-                    kind: PatchType::Merge,
+                    kind: if item.strategic { PatchType::Strategic } else { PatchType::Merge },
                     body: json_body(patch.to_bytes().into()),
                     force: false,
                     options,

@@ -96,7 +96,35 @@ static HOOKS: &[Hook] = &[
     returning("storage.k8s.io", "csinodes"),
     returning("storage.k8s.io", "csidrivers"),
     returning("storage.k8s.io", "volumeattachments"),
+    returning("storage.k8s.io", "volumeattributesclasses"),
+    Hook {
+        group: "certificates.k8s.io",
+        resource: "certificatesigningrequests",
+        complete: date_conditions,
+        ..PLAIN
+    },
 ];
+
+/// Gives conditions the times that their writer has left out.
+fn date_conditions(api: &Api, request: &mut Value, old: Option<&Value>) {
+    let now = Value::from(api::time::format(api.clock.now()));
+    let mut all = request["status"]["conditions"].items().to_vec();
+    for condition in &mut all {
+        let mut before = old.iter().flat_map(|old| old["status"]["conditions"].items());
+        let same =
+            before.find(|c| c["type"] == condition["type"] && c["status"] == condition["status"]);
+        let since = same.map(|same| &same["lastTransitionTime"]).filter(|at| !at.is_null());
+        for (field, at) in [("lastUpdateTime", &now), ("lastTransitionTime", since.unwrap_or(&now))]
+        {
+            if condition[field].is_null() {
+                condition.set(field, at.clone());
+            }
+        }
+    }
+    if !all.is_empty() {
+        request.set_at(&["status", "conditions"], Value::Array(all));
+    }
+}
 
 /// Notes when a volume's phase changed.
 fn volume_phase(api: &Api, volume: &mut Value, old: Option<&Value>) {

@@ -154,16 +154,14 @@ async fn connect(
     }
     flow::start(&api, ctx);
     ctx.health.ready("etcd");
-    let routes = routes(&api, ctx).await?;
+    let routes = routes(&api, ctx).await;
     Ok(Server { api, ctx: ctx.clone(), routes })
 }
 
 /// The gRPC services.
-async fn routes(api: &Arc<Api>, ctx: &Context) -> anyhow::Result<tonic::service::Routes> {
+async fn routes(api: &Arc<Api>, ctx: &Context) -> tonic::service::Routes {
     let service = grpc::Service { api: api.clone(), ctx: ctx.clone() };
-    let reflection = tonic_reflection::server::Builder::configure()
-        .register_encoded_file_descriptor_set(wire::DESCRIPTORS)
-        .build_v1()?;
+    let reflection = daemon::Reflection::new(wire::DESCRIPTORS);
     let (reporter, health) = tonic_health::server::health_reporter();
     let node = wire::apiserver::node_server::NodeServer::new(service.clone());
     let images = wire::apiserver::images_server::ImagesServer::new(service.clone());
@@ -172,7 +170,7 @@ async fn routes(api: &Arc<Api>, ctx: &Context) -> anyhow::Result<tonic::service:
     let placement = grpc::placement::Service::new(api.clone(), ctx.clone());
     let placement = wire::apiserver::placement_server::PlacementServer::new(placement);
     let routes = tonic::service::Routes::new(objects).add_service(node).add_service(images);
-    Ok(routes.add_service(placement).add_service(reflection).add_service(health).prepare())
+    routes.add_service(placement).add_service(reflection).add_service(health).prepare()
 }
 
 /// Whose certificates identify clients, as text; empty for none.

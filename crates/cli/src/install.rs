@@ -3,20 +3,19 @@
 //! What belongs to a service is a table of files. Installing again brings up to date what has changed, one service after the
 //! other, and goes on only when that one is ready: this is how a machine is upgraded.
 
+mod place;
+
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use anyhow::{Context as _, bail, ensure};
-use auth::cluster::{API_HOSTS, Cluster, read_pair};
-use auth::pki::Subject;
 use daemon::Context;
 use tokio_util::sync::CancellationToken;
 
 use crate::join::{API_PORT, Invitation};
 use crate::layout::Layout;
 use crate::node::{self, IMAGES};
-use crate::{address, cluster, join, kubeconfig, member, status, target};
+use crate::{address, cluster, join, kubeconfig, status, target};
 
 const PROGRAMS: &str = "/usr/bin";
 const SETTINGS: &str = "/etc/ironclad";
@@ -25,6 +24,9 @@ const DATA: &str = "/var/lib/ironclad";
 const LOGS: &str = "/var/log/ironclad";
 /// What differs from machine to machine, for all services.
 const ENVIRONMENT: &str = "/etc/ironclad/environment";
+/// There while not all services have started with what they share.
+const OWED: &str = "/etc/ironclad/restart-owed";
+const TIMER: &str = "renew-ironclad.timer";
 const NODE_NAME: &str = "IRONCLAD_NODE_AGENT__NODE_NAME";
 const NODE_IP: &str = "IRONCLAD_NODE_AGENT__NODE_IP";
 const IMAGE_PROGRAMS: [&str; 2] = ["ironclad-pause", "ironclad-demo"];
@@ -49,8 +51,11 @@ pub(crate) struct Args {
     /// join its control plane
     #[arg(long, conflicts_with_all = ["server", "address", "only"])]
     one_process: bool,
+    /// Only renew the certificates that are due, and restart the daemons that run with them: a timer does it daily
+    #[arg(long, conflicts_with_all = ["server", "address", "only", "one_process"])]
+    certificates: bool,
     /// Address under which others reach this machine, or one of each family [default: found out]
-    #[arg(long, value_name = "IP,…", value_delimiter = ',')]
+    #[arg(long, value_name = "IP,…", value_delimiter = ',', conflicts_with = "server")]
     address: Vec<IpAddr>,
     /// Range of a new cluster's Services, of IPv4 or IPv6, or one of each with a comma between [default: 10.96.0.0/16]
     #[arg(long, value_name = "CIDR")]
@@ -118,8 +123,10 @@ macro_rules! drop_in {
     };
 }
 
-/// What the units of several daemons have in common.
-const DROP_INS: [(&str, &str); 3] = [
+/// What the units of several daemons have in common, and what renews their certificates.
+const DROP_INS: [(&str, &str); 5] = [
+    drop_in!("renew-ironclad.service"),
+    drop_in!("renew-ironclad.timer"),
     drop_in!("ironclad-.service.d/service.conf"),
     drop_in!("ironclad-.service.d/sandbox.conf"),
     drop_in!("ironclad-node-agent.service.d/sandbox.conf"),
@@ -251,6 +258,12 @@ pub(crate) fn install(args: &Args) -> anyhow::Result<()> {
             layout.dir().display()
         );
     }
+    apart(args, &layout)
+}
+
+/// A service for each daemon.
+fn apart(args: &Args, layout: &Layout) -> anyhow::Result<()> {
+    let place = &args.place;
     let cluster = args.networks()?;
     let before = std::fs::read_to_string(place.at(ENVIRONMENT)).unwrap_or_default();
     let known =
@@ -267,6 +280,13 @@ pub(crate) fn install(args: &Args) -> anyhow::Result<()> {
         own = address::own(&cluster.service_cidr);
     }
     let first = *own.first().context("the machine's address is not known: --address")?;
+    if args.certificates {
+        let renewed = place.certificates(&node, &own, &cluster, false)?;
+        return place.in_turn(renewed, |daemon, owed| match owed && place.root.is_none() {
+            true => place.systemctl(&["try-restart", &daemon.service()]),
+            false => Ok(()),
+        });
+    }
     place.put_all(&shared()?)?;
     let mut changed = false;
     for (name, text) in DROP_INS {
@@ -275,21 +295,20 @@ pub(crate) fn install(args: &Args) -> anyhow::Result<()> {
     let moved =
         place.put(&File::text(ENVIRONMENT.to_owned(), &environment(&before, &node, &own)))?;
     changed |= place.certificates(&node, &own, &cluster, moved)?;
-    for daemon in &DAEMONS {
-        place.renew(daemon, &cluster, changed || moved)?;
-    }
+    place.in_turn(changed || moved, |daemon, owed| place.renew(daemon, &cluster, owed))?;
+    place.start(TIMER, false)?;
     if place.root.is_some() || place.dry_run {
         return Ok(());
     }
     target::block(async {
-        status::wait(&layout, Some(&node)).await?;
+        status::wait(layout, Some(&node)).await?;
         let (_, tls) = kubeconfig::read(&layout.kubeconfig())?;
         let server = format!("https://{}", SocketAddr::new(first, API_PORT));
         let (pods, services) = (&cluster.pod_cidr, &cluster.service_cidr);
         // The pools of balancers are for machines that join the control plane, and none joins this one.
         let told = cluster::announcement(&server, &tls.ca, pods, services, &[])?;
         let ctx = Context::new(CancellationToken::new());
-        cluster::announce(told, target::channel(&layout)?, ctx).await;
+        cluster::announce(told, target::channel(layout)?, ctx).await;
         anyhow::Ok(())
     })?;
     say!("The cluster is ready. Try:\n  export KUBECONFIG={}", layout.kubeconfig().display());
@@ -339,11 +358,6 @@ fn in_one(args: &Args, layout: &Layout, before: Option<&str>) -> anyhow::Result<
     ensure!(words.chars().all(plain) && !split, "no spaces or signs in names and ranges:{words}");
     let known = before.and_then(|unit| unit.lines().find(|line| line.starts_with(UP)));
     ensure!(known.is_none() || words.is_empty(), "the cluster keeps what it began with");
-    if before.is_none() && place.root.is_none() && layout.running().is_some() {
-        bail!(
-            "the cluster runs already: `ironclad down` first, its pods are there again afterwards"
-        );
-    }
     let start = known.map_or_else(|| format!("{UP}{words}"), str::to_owned);
     place.start_one(&JOINED.replace(JOIN, &start))?;
     if place.root.is_some() || place.dry_run {
@@ -385,174 +399,20 @@ fn environment(before: &str, node: &str, own: &[IpAddr]) -> String {
     lines.map(|line| line + "\n").collect()
 }
 
-impl Place {
-    /// Refuses a machine on which it could not run.
-    fn check(&self) -> anyhow::Result<()> {
-        if self.root.is_some() || self.dry_run {
-            return Ok(());
-        }
-        ensure!(nix::unistd::geteuid().is_root(), "services are root's: run it as root");
-        ensure!(
-            Path::new("/run/systemd/system").exists(),
-            "this machine does not run systemd: `ironclad up --detach` does without"
-        );
-        let paths = std::env::var_os("PATH").unwrap_or_default();
-        let has = |name: &str| std::env::split_paths(&paths).any(|dir| dir.join(name).exists());
-        if !has("containerd") || !has("runc") || !Path::new("/usr/lib/cni/ptp").exists() {
-            bail!(
-                "nodes need containerd, runc and containernetworking-plugins: install these first"
-            );
-        }
-        Ok(())
-    }
-
-    fn at(&self, path: &str) -> PathBuf {
-        let root = self.root.as_deref().unwrap_or(Path::new("/"));
-        root.join(path.trim_start_matches('/'))
-    }
-
-    fn layout(&self) -> Layout {
-        Layout::new(Some(&self.at(DATA)))
-    }
-
-    /// The cluster's networks, which somebody may have changed.
-    fn networks(&self) -> anyhow::Result<proxy::Config> {
-        let file = Some(self.at(&format!("{SETTINGS}/proxy.toml"))).filter(|file| file.exists());
-        let args = daemon::config::Args { file, ..daemon::config::Args::default() };
-        Ok(daemon::config::load("proxy", &args)?.daemon)
-    }
-
-    fn put_all(&self, files: &[File]) -> anyhow::Result<bool> {
-        files.iter().try_fold(false, |changed, file| Ok(self.put(file)? || changed))
-    }
-
-    /// Puts a file where it belongs, whole or not at all; whether it is another one now.
-    fn put(&self, file: &File) -> anyhow::Result<bool> {
-        let to = self.at(&file.to);
-        let old = std::fs::read(&to).ok();
-        let (new, mode) = match &file.from {
-            Source::Program(from) => {
-                (std::fs::read(from).with_context(|| format!("read {}", from.display()))?, 0o755)
-            }
-            Source::Text(text) => (text.clone().into_bytes(), 0o644),
-            Source::Settings(text) => (text.as_bytes().to_owned(), 0o644),
-        };
-        if old.as_ref() == Some(&new) {
-            return Ok(false);
-        }
-        if old.is_some() && matches!(file.from, Source::Settings(_)) {
-            say!("{} stays as it is", to.display());
-            return Ok(false);
-        }
-        if self.dry_run {
-            say!("would write {}", to.display());
-            return Ok(true);
-        }
-        write(&to, &new, mode).with_context(|| format!("write {}", to.display()))?;
-        Ok(true)
-    }
-
-    /// Brings a daemon's files up to date and has systemd run it.
-    fn renew(&self, daemon: &Daemon, cluster: &proxy::Config, changed: bool) -> anyhow::Result<()> {
-        let [settings, program, unit] = daemon.files(cluster)?;
-        let mut changed = self.put(&settings)? || changed;
-        if let Source::Program(new) = &program.from
-            && !self.dry_run
-        {
-            // Before the old one is gone: it may have another opinion of the settings.
-            let file = self.at(&settings.to);
-            run(Command::new(new).arg("--config").arg(&file).arg("--check"))
-                .with_context(|| format!("the new program refuses {}", file.display()))?;
-        }
-        changed |= self.put_all(&[program, unit])?;
-        self.start(&daemon.service(), changed)
-    }
-
-    /// Has systemd run all daemons as the one service of this unit.
-    fn start_one(&self, unit: &str) -> anyhow::Result<()> {
-        let changed = self.put_all(&shared()?)?;
-        let changed = self.put(&File::text(self::unit("ironclad"), unit))? || changed;
-        self.start("ironclad", changed)
-    }
-
-    /// Has systemd run a service, anew if something of it has changed. Returns when it is ready.
-    fn start(&self, service: &str, changed: bool) -> anyhow::Result<()> {
-        self.systemctl(&["enable", "--quiet", service])?;
-        if self.root.is_some() {
-            return Ok(());
-        }
-        if changed {
-            self.systemctl(&["daemon-reload"])?;
-        }
-        let verb = if changed { "restart" } else { "start" };
-        self.systemctl(&[verb, service])
-            .with_context(|| format!("{service} is not ready: journalctl -u {service} says why"))?;
-        if !self.dry_run {
-            say!("{service} {}", if changed { "is ready" } else { "is up to date" });
-        }
-        Ok(())
-    }
-
-    fn systemctl(&self, words: &[&str]) -> anyhow::Result<()> {
-        if self.dry_run {
-            say!("would run systemctl {}", words.join(" "));
-            return Ok(());
-        }
-        let mut command = Command::new("systemctl");
-        if let Some(root) = &self.root {
-            command.arg("--root").arg(root);
-        }
-        run(command.args(words))
-    }
-
-    /// Makes what is missing of a new cluster's certificates, or due; `moved` machines get new ones. Whether there are others
-    /// now.
-    fn certificates(
-        &self,
-        node: &str,
-        own: &[IpAddr],
-        cluster: &proxy::Config,
-        moved: bool,
-    ) -> anyhow::Result<bool> {
-        let dir = self.at(&format!("{SETTINGS}/pki"));
-        if self.dry_run {
-            say!("would make certificates for {node} ({}) in {}", node::list(own), dir.display());
-            return Ok(false);
-        }
-        let before = read_pair(&dir, "apiserver")?;
-        let pki = Cluster::open(&dir, daemon::Clock::system().now().as_second())?;
-        pki.components()?;
-        let services = &cluster.service_cidr;
-        let mut hosts: Vec<String> = API_HOSTS.iter().map(ToString::to_string).collect();
-        hosts.extend(own.iter().map(ToString::to_string));
-        hosts.push(node::service_address(services, node::API_OFFSET)?.to_string());
-        let subject = Subject::client("kube-apiserver", None).serving(hosts);
-        let after = pki.pair("apiserver", &subject, moved)?;
-        let subject = member::subject(node).serving([node]);
-        let subject = subject.serving(own.iter().map(ToString::to_string));
-        pki.pair("node", &subject, moved)?;
-        let layout = self.layout();
-        // What `uninstall --purge` is to undo.
-        node::remember(&layout, "services", services)?;
-        let dns = node::service_address(services, node::DNS_OFFSET)?;
-        node::remember(&layout, "dns", &dns.to_string())?;
-        let admin = read_pair(&dir, "admin")?.context("no certificate of the administrator")?;
-        let server = format!("https://127.0.0.1:{API_PORT}");
-        kubeconfig::write(&layout.kubeconfig(), &server, pki.ca(), &admin)?;
-        Ok(before != Some(after))
-    }
-}
-
 /// Runs `uninstall`.
 pub(crate) fn uninstall(args: &Remove) -> anyhow::Result<()> {
     let place = &args.place;
     let names = DAEMONS.iter().map(Daemon::service).chain(["ironclad".to_owned()]);
     let mut files = vec![format!("{UNITS}/ironclad-.service.d"), IMAGES.to_owned()];
     files.push(format!("{UNITS}/ironclad-node-agent.service.d"));
+    files.extend(DROP_INS.map(|(name, _)| format!("{UNITS}/{name}")));
+    let now = if place.root.is_none() { &["--now"][..] } else { &[] };
+    if place.at(UNITS).join(TIMER).exists() {
+        place.systemctl(&[&["disable", "--quiet"], now, &[TIMER]].concat())?;
+    }
     // Who needs others goes first.
     for name in names.rev() {
         if place.at(&unit(&name)).exists() {
-            let now = if place.root.is_none() { &["--now"][..] } else { &[] };
             place.systemctl(&[&["disable", "--quiet"], now, &[&name]].concat())?;
             files.push(unit(&name));
         }
@@ -583,25 +443,6 @@ pub(crate) fn uninstall(args: &Remove) -> anyhow::Result<()> {
     if !args.purge {
         say!("{SETTINGS}, {DATA} and containers are still there: --purge removes them");
     }
-    Ok(())
-}
-
-fn write(to: &Path, bytes: &[u8], mode: u32) -> std::io::Result<()> {
-    use std::os::unix::fs::PermissionsExt as _;
-    if let Some(dir) = to.parent() {
-        std::fs::create_dir_all(dir)?;
-    }
-    // A program that runs cannot be written to, but its name can be given to another.
-    let unfinished = to.with_extension("new");
-    std::fs::write(&unfinished, bytes)?;
-    std::fs::set_permissions(&unfinished, std::fs::Permissions::from_mode(mode))?;
-    std::fs::rename(&unfinished, to)
-}
-
-fn run(command: &mut Command) -> anyhow::Result<()> {
-    let name = command.get_program().to_string_lossy().into_owned();
-    let output = command.output().with_context(|| format!("run {name}"))?;
-    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
     Ok(())
 }
 

@@ -69,6 +69,11 @@ impl Layout {
         self.0.join("admin.kubeconfig")
     }
 
+    /// The ranges of addresses that the cluster was last started with.
+    pub(crate) fn ranges(&self) -> PathBuf {
+        self.0.join("ranges.json")
+    }
+
     /// Where the cluster is that this machine has joined.
     pub(crate) fn member(&self) -> PathBuf {
         self.0.join("member.json")

@@ -40,6 +40,9 @@ pub(crate) struct Args {
     /// Go on as it is written
     #[arg(long, short)]
     follow: bool,
+    /// With --follow, go on with each next run of the container, until its pod ends
+    #[arg(long, requires = "follow", conflicts_with = "previous")]
+    restarts: bool,
     /// The container as it ran before
     #[arg(long, short)]
     previous: bool,
@@ -93,7 +96,7 @@ pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
             }
         }
         if args.follow {
-            let all = asked.into_iter().map(|ask| print(args, &session, ask));
+            let all = asked.into_iter().map(|ask| follow(args, &session, ask));
             return try_join_all(all).await.map(drop);
         }
         for ask in asked {
@@ -129,6 +132,31 @@ fn ask(args: &Args, pod: &Value, container: String) -> LogsRequest {
         tail_lines: tail.filter(|lines| *lines >= 0),
         limit_bytes: args.limit_bytes,
         ..LogsRequest::default()
+    }
+}
+
+async fn follow(args: &Args, session: &Session, mut ask: LogsRequest) -> anyhow::Result<()> {
+    if !args.restarts {
+        return print(args, session, ask).await;
+    }
+    let (pods, mut last) = (session.named("pods").await?, String::new());
+    loop {
+        let next = |pod: Option<&Value>| {
+            let Some(pod) = pod else { return Ok(Some(None)) };
+            let lists =
+                ["initContainerStatuses", "containerStatuses", "ephemeralContainerStatuses"];
+            let mut all = lists.iter().flat_map(|list| items(pod, &["status", list]));
+            let own = all.find(|status| status["name"].text() == ask.container);
+            let run =
+                own.and_then(|status| status["containerID"].as_str()).filter(|id| *id != last);
+            let ended = matches!(pod["status"]["phase"].text(), "Succeeded" | "Failed");
+            Ok((ended || run.is_some()).then(|| run.map(str::to_owned)))
+        };
+        let Some(run) = crate::rollout::follow(session, &pods, &ask.pod, next).await? else {
+            return Ok(());
+        };
+        print(args, session, ask.clone()).await?;
+        (last, ask.tail_lines) = (run, None);
     }
 }
 

@@ -175,14 +175,18 @@ impl Member {
 
     /// Returns when certificates were renewed: who uses them has to begin anew.
     pub(crate) async fn renewed(&self, ctx: &Context) {
+        // At once: a machine that was switched off may have little time left.
+        let mut period = tokio::time::interval(RENEW_PERIOD);
+        let mut backoff = daemon::Backoff::new(Duration::from_secs(1), RENEW_PERIOD);
         loop {
-            tokio::time::sleep(RENEW_PERIOD).await;
+            period.tick().await;
             let serving = read_pair(&self.pki, SERVING).ok().flatten();
             match self.renew(ctx).await {
                 Ok(false) if serving.is_none_or(|pair| !is_due(&pair, ctx)) => {}
                 Ok(_) => return,
                 Err(error) => {
                     tracing::warn!(error = format!("{error:#}"), "certificates not renewed");
+                    period.reset_after(backoff.delay());
                 }
             }
         }

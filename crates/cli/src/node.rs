@@ -173,7 +173,10 @@ pub(crate) async fn start(
     // Before the DNS server, which binds to it.
     proxy::routes::own_address(dns_address, ctx).await?;
     let node_ip = list(&node.addresses);
+    let (of_agent, of_proxy): (node_agent::Config, proxy::Config) =
+        (layout.settings("node-agent")?, layout.settings("proxy")?);
     let config = proxy::Config {
+        pod_routes: of_proxy.pod_routes && of_agent.cni == node_agent::cni::Cni::Ironclad,
         server: node.server.clone(),
         node_name: node.name.clone(),
         pod_cidr: node.pod_cidr.clone(),
@@ -181,7 +184,7 @@ pub(crate) async fn start(
         node_ip: node_ip.clone(),
         dns_address: dns_address.to_string(),
         mode: node.proxy_mode,
-        ..proxy::Config::default()
+        ..of_proxy
     };
     let way = hub.clone();
     supervise("proxy", board, ctx, move |inner| {
@@ -207,7 +210,7 @@ pub(crate) async fn start(
         cgroup_root: layout.cgroup_root(),
         images_dir: images_dir(),
         containerd_address: node.containerd.clone(),
-        ..layout.settings("node-agent")?
+        ..of_agent
     };
     let (way, agent_board) = (hub.clone(), board.clone());
     supervise(AGENT, board, ctx, move |inner| {
@@ -267,7 +270,8 @@ pub(crate) fn agent_of(layout: &Layout) -> node_agent::Config {
         // Not there when the cluster never came as far as a node.
         containerd_address: containerd.unwrap_or_default(),
         cgroup_root: layout.cgroup_root(),
-        ..node_agent::Config::default()
+        // Settings that nobody can read must not stand in the way of a purge.
+        ..layout.settings("node-agent").unwrap_or_default()
     }
 }
 

@@ -46,7 +46,7 @@ where
         std::fs::write(layout.pid(), format!("{}\n", std::process::id()))
             .with_context(|| format!("write {}", layout.pid().display()))?;
     }
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+    let runtime = daemon::runtime()?;
     let ended = runtime.block_on(async {
         let ctx = Context::new(CancellationToken::new());
         ctx.health.starting();

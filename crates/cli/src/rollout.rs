@@ -162,7 +162,7 @@ async fn change(
 }
 
 /// Calls `look` with the object as it is and after every change, until it has an answer.
-async fn follow<T>(
+pub(crate) async fn follow<T>(
     session: &Session,
     row: &ResourceKind,
     name: &str,

@@ -30,13 +30,13 @@ pub(crate) struct Args {
     /// Only the store and the API server
     #[arg(long)]
     pub(crate) api_only: bool,
-    /// Range of the Services' addresses, of IPv4 or IPv6, or one of each with a comma between
-    #[arg(long, value_name = "CIDR", default_value = "10.96.0.0/16")]
+    /// Range of the Services' addresses, of IPv4 or IPv6, or one of each with a comma between [default: as last time, or 10.96.0.0/16]
+    #[arg(long, value_name = "CIDR", default_value = "", hide_default_value = true)]
     pub(crate) service_cidr: String,
-    /// Range of the pods' addresses, of the same families
-    #[arg(long, value_name = "CIDR", default_value = "10.244.0.0/16")]
+    /// Range of the pods' addresses, of the same families [default: as last time, or 10.244.0.0/16]
+    #[arg(long, value_name = "CIDR", default_value = "", hide_default_value = true)]
     pub(crate) pod_cidr: String,
-    /// Addresses for Services of type LoadBalancer: ranges like 192.0.2.64/27 or 192.0.2.10-192.0.2.20 [default: the nodes' own]
+    /// Addresses for Services of type LoadBalancer: ranges like 192.0.2.64/27 or 192.0.2.10-192.0.2.20 [default: as last time, or the nodes' own]
     #[arg(long, value_name = "RANGE,…", value_delimiter = ',')]
     pub(crate) load_balancer_pools: Vec<String>,
     /// Address and port of the API
@@ -91,13 +91,47 @@ impl Args {
         }
     }
 
+    /// Where no ranges are given, takes those that the cluster's objects have their addresses from.
+    fn recall(&mut self, layout: &Layout) -> anyhow::Result<()> {
+        let (file, usual) = (layout.ranges(), proxy::Config::default());
+        let (services, pods, pools) = match std::fs::read(&file) {
+            Ok(text) => {
+                serde_json::from_slice(&text).with_context(|| format!("read {}", file.display()))?
+            }
+            Err(_) => (usual.service_cidr, usual.pod_cidr, Vec::new()),
+        };
+        for (given, before) in [(&mut self.service_cidr, services), (&mut self.pod_cidr, pods)] {
+            if given.is_empty() {
+                *given = before;
+            }
+        }
+        if self.load_balancer_pools.is_empty() {
+            self.load_balancer_pools = pools;
+        }
+        self.load_balancer_pools.retain(|pool| !pool.is_empty());
+        Ok(())
+    }
+
+    /// Writes them down for [`Args::recall`]; not again, as the disk may be full.
+    fn remember(&self, layout: &Layout) -> std::io::Result<()> {
+        let text =
+            serde_json::to_vec(&(&self.service_cidr, &self.pod_cidr, &self.load_balancer_pools))?;
+        let (file, unfinished) = (layout.ranges(), layout.ranges().with_extension("new"));
+        if std::fs::read(&file).is_ok_and(|before| before == text) {
+            return Ok(());
+        }
+        std::fs::write(&unfinished, text)?;
+        std::fs::File::open(&unfinished)?.sync_data()?;
+        std::fs::rename(unfinished, file)
+    }
+
     pub(crate) fn wants_node(&self) -> bool {
         !self.no_node && !self.api_only
     }
 }
 
 /// Runs the command.
-pub(crate) fn main(args: Args) -> anyhow::Result<()> {
+pub(crate) fn main(mut args: Args) -> anyhow::Result<()> {
     let layout = Layout::new(args.data_dir.as_deref());
     if let Some(pid) = layout.running() {
         if args.detach {
@@ -109,6 +143,7 @@ pub(crate) fn main(args: Args) -> anyhow::Result<()> {
         }
         bail!("the cluster in {} is running already (process {pid})", layout.dir().display());
     }
+    args.recall(&layout)?;
     // A range that is none is refused before anything is made.
     let (pod_cidr, service_cidr) = (args.pod_cidr.clone(), args.service_cidr.clone());
     let pools = args.load_balancer_pools.clone();
@@ -123,6 +158,7 @@ pub(crate) fn main(args: Args) -> anyhow::Result<()> {
     daemon::Config::check(&mut served)?;
     std::fs::create_dir_all(layout.dir())
         .with_context(|| format!("create {}", layout.dir().display()))?;
+    args.remember(&layout).context("write down the ranges")?;
     if args.detach { detach(&args, &layout) } else { run(&args, &layout) }
 }
 

@@ -48,6 +48,8 @@ pub struct Action {
     /// What is done.
     pub op: Op,
     announce: Option<Announce>,
+    /// Who must be there and stay, with its uid.
+    owner: Option<Box<(Kind, Key, String)>>,
 }
 
 /// The kinds of action.
@@ -222,6 +224,15 @@ impl Action {
         Self::from(Op::Event { about, severity, reason, message: message.into() })
     }
 
+    /// Not if `owner` is being deleted, by the server's own word: a cache may hear of its orphans first. Not for creations.
+    #[must_use]
+    pub fn unless_leaving<T: Object>(mut self, owner: &T) -> Self {
+        let meta = owner.metadata();
+        self.owner =
+            Some(Box::new((Kind::of::<T>(), Key::of(meta), meta.uid.clone().unwrap_or_default())));
+        self
+    }
+
     /// Once done, records an event about `about`; `{}` in the message is the object's name.
     #[must_use]
     pub fn announce<T: Object>(
@@ -247,7 +258,7 @@ impl Action {
 
 impl From<Op> for Action {
     fn from(op: Op) -> Self {
-        Self { op, announce: None }
+        Self { op, announce: None, owner: None }
     }
 }
 
@@ -397,16 +408,16 @@ fn overlay(body: &mut Value, extra: Value) {
     }
 }
 
-/// Whether `next` may be done together with `group`, in any order.
+/// Whether `next` may be done together with `group`, in any order. What replaces a thing, or needs one of another kind, waits.
 fn side_by_side(group: &[Action], next: &Action) -> bool {
-    let made_or_gone = |a: &Action| matches!(a.op, Op::Create { .. } | Op::Delete { .. });
-    let Op::Patch { kind, key, .. } = &next.op else {
-        return made_or_gone(next) && group.iter().all(made_or_gone);
-    };
-    group.iter().all(|before| match &before.op {
-        Op::Patch { kind: other, key: patched, .. } => other == kind && patched != key,
+    match (group.last().map(|last| &last.op), &next.op) {
+        (Some(Op::Create { kind: before, .. }), Op::Create { kind, .. }) => before == kind,
+        (Some(Op::Create { .. } | Op::Delete { .. }), Op::Delete { .. }) => true,
+        (_, Op::Patch { kind, key, .. }) => group.iter().all(|before| {
+            matches!(&before.op, Op::Patch { kind: other, key: patched, .. } if other == kind && patched != key)
+        }),
         _ => false,
-    })
+    }
 }
 
 /// What became of a plan.
@@ -530,6 +541,16 @@ impl Executor {
 
     async fn act(&self, action: Action) -> Result<Option<Expect>, Error> {
         tracing::debug!(action = %action, "acting");
+        if let Some((kind, key, uid)) = action.owner.as_deref() {
+            let owner = self.client.get_raw(kind, &key.namespace, &key.name).await?;
+            let read = serde_json::from_slice::<Value>(&owner.json);
+            if owner.uid != *uid
+                || !read.is_ok_and(|o| o["metadata"]["deletionTimestamp"].is_null())
+            {
+                let (reason, message) = ("Conflict".to_owned(), format!("{kind} {key} is leaving"));
+                return Err(Error::Api { code: 409, reason, message, retry_after: None });
+            }
+        }
         let result = self.call(action.op).await;
         if let Some(announce) = action.announce {
             self.tell(announce, &result);

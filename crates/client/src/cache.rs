@@ -29,8 +29,8 @@ use tokio::sync::watch;
 use wire::apiserver as pb;
 use wire::apiserver::watch_event::Type;
 
-use crate::store::{Applied, IndexBy, Store};
-use crate::transport::{self, Client, Error, Key, Kind, Object, Scope};
+use crate::store::{Applied, IndexBy, Kept, Store};
+use crate::transport::{Client, Error, Key, Kind, Object, Scope};
 
 const RETRY_FIRST: Duration = Duration::from_millis(50);
 const RETRY_MOST: Duration = Duration::from_secs(10);
@@ -40,7 +40,7 @@ const COOL_AFTER: Duration = Duration::from_secs(5);
 /// Which objects of a kind a cache keeps, and how they are found.
 pub struct Select<T> {
     scope: Scope,
-    indexes: Vec<(&'static str, IndexBy<T>)>,
+    indexes: Vec<(&'static str, IndexBy)>,
     trim: fn(&mut T),
     many: bool,
 }
@@ -96,9 +96,47 @@ impl<T: Object> Select<T> {
     /// Objects are found under each value that `by` gives.
     #[must_use]
     pub fn index(mut self, name: &'static str, by: fn(&T) -> Vec<String>) -> Self {
-        self.indexes.push((name, by));
+        let by = move |object: &dyn Kept| (object as &dyn Any).downcast_ref().map(by);
+        self.indexes.push((name, Box::new(move |object| by(object).unwrap_or_default())));
         self
     }
+
+    pub(crate) fn store(self) -> Store {
+        let read = move |json: &[u8], revision: i64| {
+            let mut object = T::read(json).or_else(|_| T::read(&mended(json)?))?;
+            object.metadata_mut().resource_version = Some(revision.to_string());
+            (self.trim)(&mut object);
+            Ok(Arc::new(object) as Arc<dyn Kept>)
+        };
+        Store::new(self.indexes, Box::new(read))
+    }
+
+    fn slot(mut self) -> Slot {
+        Slot {
+            name: T::KIND,
+            kind: Kind::of::<T>(),
+            scope: std::mem::take(&mut self.scope),
+            many: self.many,
+            store: RwLock::new(self.store()),
+            listeners: RwLock::default(),
+            begun: RwLock::default(),
+        }
+    }
+}
+
+/// The API takes conditions of a Service that have no time; their type does not.
+fn mended(json: &[u8]) -> serde_json::Result<Vec<u8>> {
+    let mut object: serde_json::Value = serde_json::from_slice(json)?;
+    if let Some(all) = object.pointer_mut("/status/conditions").and_then(|all| all.as_array_mut()) {
+        all.retain(|condition| condition["lastTransitionTime"].is_string());
+    }
+    serde_json::to_vec(&object)
+}
+
+/// An object as the type that it was selected as.
+fn typed<T: Object>(object: Arc<dyn Kept>) -> Arc<T> {
+    let any: Arc<dyn Any + Send + Sync> = object;
+    any.downcast().unwrap_or_else(|_| panic!("{} is cached as another type", T::KIND))
 }
 
 /// Index function: the uids of all owners.
@@ -131,28 +169,26 @@ pub struct Changed<'a> {
     pub old: Option<&'a ObjectMeta>,
     /// Metadata after.
     pub new: Option<&'a ObjectMeta>,
-    /// The objects, each as an `Arc` of its type.
-    old_any: Option<&'a dyn Any>,
-    new_any: Option<&'a dyn Any>,
+    objects: &'a Applied,
 }
 
 impl Changed<'_> {
     /// The object before, when it is a `T`.
     #[must_use]
     pub fn old_as<T: Object>(&self) -> Option<&T> {
-        self.old_any?.downcast_ref::<Arc<T>>().map(|object| &**object)
+        (self.objects.old.as_deref()? as &dyn Any).downcast_ref()
     }
 
     /// The object after, when it is a `T`.
     #[must_use]
     pub fn new_as<T: Object>(&self) -> Option<&T> {
-        self.new_shared().map(|object| &**object)
+        (self.objects.new.as_deref()? as &dyn Any).downcast_ref()
     }
 
     /// The object after as the cache holds it, when it is a `T`.
     #[must_use]
-    pub fn new_shared<T: Object>(&self) -> Option<&Arc<T>> {
-        self.new_any?.downcast_ref()
+    pub fn new_shared<T: Object>(&self) -> Option<Arc<T>> {
+        self.new_as::<T>().and(self.objects.new.clone()).map(typed)
     }
 
     /// The newest there is of the object, when it is a `T`.
@@ -180,25 +216,13 @@ pub struct Expect {
 type Listener = Box<dyn Fn(&Changed<'_>) + Send + Sync>;
 type Begun = Box<dyn Fn() + Send + Sync>;
 
-/// The cached objects of one kind, without its type.
-trait Slot: Send + Sync {
-    fn name(&self) -> &'static str;
-    fn kind(&self) -> &Kind;
-    fn synced(&self) -> bool;
-    fn revision(&self) -> i64;
-    fn keys(&self) -> Vec<Key>;
-    fn reached(&self, expect: &Expect) -> bool;
-    fn listen(&self, listener: Listener);
-    fn listen_begun(&self, listener: Begun);
-    fn any(self: Arc<Self>) -> Arc<dyn Any + Send + Sync>;
-    fn start(self: Arc<Self>, client: Client, shared: Arc<Shared>, ctx: &Context);
-}
-
-struct Typed<T> {
+/// The cached objects of one kind.
+struct Slot {
+    name: &'static str,
     kind: Kind,
     scope: Scope,
     many: bool,
-    store: RwLock<Store<T>>,
+    store: RwLock<Store>,
     listeners: RwLock<Vec<Listener>>,
     begun: RwLock<Vec<Begun>>,
 }
@@ -213,7 +237,7 @@ struct Shared {
 /// Cached objects of several kinds. Clones share them.
 #[derive(Clone)]
 pub struct Cache {
-    slots: Arc<BTreeMap<&'static str, Arc<dyn Slot>>>,
+    slots: Arc<BTreeMap<&'static str, Arc<Slot>>>,
     shared: Arc<Shared>,
 }
 
@@ -226,14 +250,14 @@ impl std::fmt::Debug for Cache {
 /// Collects the kinds of a cache.
 pub struct CacheBuilder {
     client: Client,
-    slots: BTreeMap<&'static str, Arc<dyn Slot>>,
+    slots: BTreeMap<&'static str, Arc<Slot>>,
 }
 
 impl CacheBuilder {
     /// Adds a kind, in place of what was selected of it before.
     #[must_use]
     pub fn kind<T: Object>(mut self, select: Select<T>) -> Self {
-        self.slots.insert(T::KIND, Arc::new(Typed::new(select)));
+        self.slots.insert(T::KIND, Arc::new(select.slot()));
         self
     }
 
@@ -241,13 +265,17 @@ impl CacheBuilder {
     /// first events: look at what is there once it is registered, as [`crate::controller`] does.
     #[must_use]
     pub fn start(self, ctx: &Context) -> Cache {
-        let shared =
-            Arc::new(Shared { changes: watch::Sender::new(0), progress: watch::Sender::new(0) });
-        let cache = Cache { slots: Arc::new(self.slots), shared: shared.clone() };
+        let (client, cache) = (self.client.clone(), self.fixed());
         for slot in cache.slots.values() {
-            slot.clone().start(self.client.clone(), shared.clone(), ctx);
+            slot.clone().start(client.clone(), cache.shared.clone(), ctx);
         }
         cache
+    }
+
+    /// Without watches: for simulations, which tell it by [`Cache::hear`].
+    #[must_use]
+    pub fn fixed(self) -> Cache {
+        Cache { slots: Arc::new(self.slots), ..Cache::fixed() }
     }
 }
 
@@ -269,11 +297,13 @@ impl Cache {
     /// Adds a kind with these objects to a [`Cache::fixed`].
     #[must_use]
     pub fn with<T: Object>(self, select: Select<T>, objects: Vec<T>) -> Self {
-        let mut slot = Typed::new(select);
+        let trim = select.trim;
+        let mut slot = select.slot();
         let store = slot.store.get_mut();
         store.begin(true);
-        for object in objects {
-            store.put(object, None, 0);
+        for mut object in objects {
+            trim(&mut object);
+            store.put(Arc::new(object), None, 0);
         }
         store.end_relist(0);
         let mut slots = (*self.slots).clone();
@@ -281,28 +311,33 @@ impl Cache {
         Self { slots: Arc::new(slots), shared: self.shared }
     }
 
+    /// Takes an event as if the watch of the kind of this name had brought it.
+    pub fn hear(&self, kind: &str, event: pb::WatchEvent) {
+        self.slot(kind).apply(event, &self.shared);
+    }
+
     /// One object.
     #[must_use]
     pub fn get<T: Object>(&self, namespace: &str, name: &str) -> Option<Arc<T>> {
-        self.typed::<T>().store.read().get(&Key::new(namespace, name))
+        self.at(&Key::new(namespace, name))
     }
 
     /// One object by its key.
     #[must_use]
     pub fn at<T: Object>(&self, key: &Key) -> Option<Arc<T>> {
-        self.typed::<T>().store.read().get(key)
+        self.slot(T::KIND).store.read().get(key).map(typed)
     }
 
     /// All objects of a kind, in key order.
     #[must_use]
     pub fn list<T: Object>(&self) -> Vec<Arc<T>> {
-        self.typed::<T>().store.read().all()
+        self.slot(T::KIND).store.read().all().into_iter().map(typed).collect()
     }
 
     /// How many objects of a kind there are.
     #[must_use]
     pub fn count<T: Object>(&self) -> usize {
-        self.typed::<T>().store.read().len()
+        self.slot(T::KIND).store.read().len()
     }
 
     /// The objects found under `value` in an index, in key order.
@@ -311,8 +346,10 @@ impl Cache {
     /// When the kind was selected without this index.
     #[must_use]
     pub fn find<T: Object>(&self, index: &str, value: &str) -> Vec<Arc<T>> {
-        let found = self.typed::<T>().store.read().find(index, value);
-        found.unwrap_or_else(|| panic!("{} has no index {index:?} in this cache", T::KIND))
+        let found = self.slot(T::KIND).store.read().find(index, value);
+        let found =
+            found.unwrap_or_else(|| panic!("{} has no index {index:?} in this cache", T::KIND));
+        found.into_iter().map(typed).collect()
     }
 
     /// How many there are under `value` in an index, without a look at them.
@@ -321,7 +358,7 @@ impl Cache {
     /// When the kind was selected without this index.
     #[must_use]
     pub fn count_at<T: Object>(&self, index: &str, value: &str) -> usize {
-        let count = self.typed::<T>().store.read().count(index, value);
+        let count = self.slot(T::KIND).store.read().count(index, value);
         count.unwrap_or_else(|| panic!("{} has no index {index:?} in this cache", T::KIND))
     }
 
@@ -331,14 +368,14 @@ impl Cache {
     /// When the kind was selected without this index.
     #[must_use]
     pub fn values<T: Object>(&self, index: &str) -> Vec<String> {
-        let values = self.typed::<T>().store.read().values(index);
+        let values = self.slot(T::KIND).store.read().values(index);
         values.unwrap_or_else(|| panic!("{} has no index {index:?} in this cache", T::KIND))
     }
 
     /// The revision up to which a kind has been seen.
     #[must_use]
     pub fn revision<T: Object>(&self) -> i64 {
-        self.typed::<T>().store.read().revision()
+        self.slot(T::KIND).store.read().revision()
     }
 
     /// Whether a kind of this name is in the cache.
@@ -350,13 +387,13 @@ impl Cache {
     /// The keys of all objects of the kind of this name.
     #[must_use]
     pub fn keys(&self, kind: &str) -> Vec<Key> {
-        self.slot(kind).keys()
+        self.slot(kind).store.read().keys()
     }
 
     /// Whether every kind has been read once.
     #[must_use]
     pub fn is_synced(&self) -> bool {
-        self.slots.values().all(|slot| slot.synced())
+        self.slots.values().all(|slot| slot.store.read().synced())
     }
 
     /// Waits until every kind has been read once.
@@ -368,7 +405,7 @@ impl Cache {
     pub async fn reached(&self, expected: &[Expect]) {
         // The last one first: with it most others have come.
         for expect in expected.iter().rev() {
-            if let Some(slot) = self.slots.values().find(|slot| *slot.kind() == expect.kind) {
+            if let Some(slot) = self.slots.values().find(|slot| slot.kind == expect.kind) {
                 self.until(|| slot.reached(expect)).await;
             }
         }
@@ -382,7 +419,7 @@ impl Cache {
 
     /// Calls `listener` for each change of a kind, from the task that watches; it must not block.
     pub fn on_change<T: Object>(&self, listener: impl Fn(&Changed<'_>) + Send + Sync + 'static) {
-        self.typed::<T>().listen(Box::new(listener));
+        self.slot(T::KIND).listeners.write().push(Box::new(listener));
     }
 
     /// As [`Cache::on_change`], for the kind of this name.
@@ -391,12 +428,12 @@ impl Cache {
         kind: &str,
         listener: impl Fn(&Changed<'_>) + Send + Sync + 'static,
     ) {
-        self.slot(kind).listen(Box::new(listener));
+        self.slot(kind).listeners.write().push(Box::new(listener));
     }
 
     /// Calls `listener` each time that the watch of a kind begins, also after it broke off: until then nothing was heard.
     pub fn on_begin<T: Object>(&self, listener: impl Fn() + Send + Sync + 'static) {
-        self.typed::<T>().listen_begun(Box::new(listener));
+        self.slot(T::KIND).begun.write().push(Box::new(listener));
     }
 
     async fn until(&self, done: impl Fn() -> bool) {
@@ -408,37 +445,12 @@ impl Cache {
         }
     }
 
-    fn slot(&self, kind: &str) -> &Arc<dyn Slot> {
+    fn slot(&self, kind: &str) -> &Arc<Slot> {
         self.slots.get(kind).unwrap_or_else(|| panic!("kind {kind} is not in this cache"))
-    }
-
-    fn typed<T: Object>(&self) -> Arc<Typed<T>> {
-        let any = self.slot(T::KIND).clone().any();
-        any.downcast().unwrap_or_else(|_| panic!("{} is cached as another type", T::KIND))
     }
 }
 
-impl<T: Object> Slot for Typed<T> {
-    fn name(&self) -> &'static str {
-        T::KIND
-    }
-
-    fn kind(&self) -> &Kind {
-        &self.kind
-    }
-
-    fn synced(&self) -> bool {
-        self.store.read().synced()
-    }
-
-    fn revision(&self) -> i64 {
-        self.store.read().revision()
-    }
-
-    fn keys(&self) -> Vec<Key> {
-        self.store.read().keys()
-    }
-
+impl Slot {
     fn reached(&self, expect: &Expect) -> bool {
         let store = self.store.read();
         if store.revision() < expect.revision {
@@ -446,27 +458,15 @@ impl<T: Object> Slot for Typed<T> {
         }
         !expect.deleted
             || store.get(&expect.key).is_none_or(|object| {
-                let meta = object.metadata();
+                let meta = object.meta();
                 meta.deletion_timestamp.is_some()
                     || (!expect.uid.is_empty() && meta.uid.as_ref() != Some(&expect.uid))
             })
     }
 
-    fn listen(&self, listener: Listener) {
-        self.listeners.write().push(listener);
-    }
-
-    fn listen_begun(&self, listener: Begun) {
-        self.begun.write().push(listener);
-    }
-
-    fn any(self: Arc<Self>) -> Arc<dyn Any + Send + Sync> {
-        self
-    }
-
     fn start(self: Arc<Self>, client: Client, shared: Arc<Shared>, ctx: &Context) {
         let shutdown = ctx.shutdown.clone();
-        ctx.tasks.part(T::KIND, async move {
+        ctx.tasks.part(self.name, async move {
             tokio::select! {
                 () = shutdown.cancelled() => {}
                 () = self.follow(&client, &shared) => {}
@@ -477,19 +477,6 @@ impl<T: Object> Slot for Typed<T> {
             self.begun.write().clear();
             Ok(())
         });
-    }
-}
-
-impl<T: Object> Typed<T> {
-    fn new(select: Select<T>) -> Self {
-        Self {
-            kind: Kind::of::<T>(),
-            scope: select.scope,
-            many: select.many,
-            store: RwLock::new(Store::new(&select.indexes, select.trim)),
-            listeners: RwLock::default(),
-            begun: RwLock::default(),
-        }
     }
 
     async fn cool(&self) {
@@ -503,19 +490,19 @@ impl<T: Object> Typed<T> {
     async fn follow(&self, client: &Client, shared: &Shared) {
         let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MOST);
         loop {
-            let from = if self.store.read().synced() { self.revision() } else { 0 };
+            let from = Some(self.store.read()).filter(|s| s.synced()).map_or(0, |s| s.revision());
             let end = self.watch(client, shared, from, &mut backoff).await;
             let wait = backoff.delay();
             match end {
                 Err(error) if error.is_expired() => {
-                    tracing::info!(kind = self.name(), from, "watch expired, starting over");
+                    tracing::info!(kind = self.name, from, "watch expired, starting over");
                     let end = self.watch(client, shared, 0, &mut backoff).await;
-                    tracing::debug!(kind = self.name(), ?end, "watch ended");
+                    tracing::debug!(kind = self.name, ?end, "watch ended");
                 }
                 Err(error) => {
-                    tracing::info!(kind = self.name(), from, %error, "watch broke");
+                    tracing::info!(kind = self.name, from, %error, "watch broke");
                 }
-                Ok(()) => tracing::debug!(kind = self.name(), from, "watch ended"),
+                Ok(()) => tracing::debug!(kind = self.name, from, "watch ended"),
             }
             tokio::time::sleep(wait).await;
         }
@@ -549,13 +536,16 @@ impl<T: Object> Typed<T> {
                 let key = Key::new(object.namespace.clone(), object.name.clone());
                 changes.extend(self.store.write().remove(&key, revision));
             }
-            Type::Added | Type::Modified => match transport::parse::<T>(&object) {
-                Ok(parsed) => {
-                    let json = self.many.then_some(&*object.json);
-                    changes.extend(self.store.write().put(parsed, json, revision));
+            Type::Added | Type::Modified => {
+                let read = (self.store.read().read)(&object.json, revision);
+                let json = self.many.then_some(&*object.json);
+                match read {
+                    Ok(parsed) => changes.extend(self.store.write().put(parsed, json, revision)),
+                    Err(error) => {
+                        tracing::warn!(kind = self.name, object.name, %error, "object passed over")
+                    }
                 }
-                Err(error) => tracing::warn!(%error, "object passed over"),
-            },
+            }
         }
         if event.initial_done {
             changes.extend(self.store.write().end_relist(revision));
@@ -569,14 +559,13 @@ impl<T: Object> Typed<T> {
         }
     }
 
-    fn tell(&self, applied: &Applied<T>) {
+    fn tell(&self, applied: &Applied) {
         let change = Changed {
-            kind: T::KIND,
+            kind: self.name,
             key: &applied.key,
-            old: applied.old.as_ref().map(|o| o.metadata()),
-            new: applied.new.as_ref().map(|o| o.metadata()),
-            old_any: applied.old.as_ref().map(|o| o as &dyn Any),
-            new_any: applied.new.as_ref().map(|o| o as &dyn Any),
+            old: applied.old.as_ref().map(|o| o.meta()),
+            new: applied.new.as_ref().map(|o| o.meta()),
+            objects: applied,
         };
         for listener in self.listeners.read().iter() {
             listener(&change);

@@ -10,7 +10,7 @@
 //! }
 //!
 //! let (cache, executor) = (cache.clone(), executor.clone());
-//! ctx.tasks.job(controller::run::<ReplicaSets>(cache, executor, ctx.clone(), leading.clone()));
+//! ctx.tasks.job(controller::run(controller::Row::of::<ReplicaSets>(), cache, executor, ctx.clone(), leading.clone()));
 //! ```
 //!
 //! `leading` ends the loop (leadership lost, or shutdown). A key is not decided again until the
@@ -107,43 +107,85 @@ impl std::fmt::Debug for Wake {
     }
 }
 
+/// A [`Controller`] without its type, so that there is one loop for all.
+#[derive(Clone, Copy, Debug)]
+pub struct Row {
+    /// Its [`Controller::NAME`].
+    pub name: &'static str,
+    wakes: &'static [Wake],
+    keys_max: usize,
+    /// Observes and reconciles a key, or says what follows from a refusal; none where there is nothing to see.
+    pub decide: fn(&Cache, &Key, Option<&Error>, Timestamp) -> Option<Plan>,
+}
+
+impl Row {
+    /// The row of a controller.
+    #[must_use]
+    pub const fn of<C: Controller>() -> Self {
+        Self {
+            name: C::NAME,
+            wakes: C::WAKES,
+            keys_max: C::KEYS_MAX,
+            decide: |cache, key, refused, now| {
+                let seen = C::observe(cache, key)?;
+                Some(
+                    refused.map_or_else(
+                        || C::reconcile(&seen, now),
+                        |why| C::refused(&seen, why, now),
+                    ),
+                )
+            },
+        }
+    }
+
+    /// All keys that it decides about.
+    #[must_use]
+    pub fn keys(&self, cache: &Cache) -> Vec<Key> {
+        cache.keys(own_kind(self.wakes))
+    }
+
+    /// Calls `wake` with each key that a change concerns from now on.
+    pub fn listen(&self, cache: &Cache, wake: impl Fn(Line, Key) + Clone + Send + Sync + 'static) {
+        let own = own_kind(self.wakes);
+        for &Wake { kind, how } in self.wakes {
+            let (wake, seen) = (wake.clone(), cache.clone());
+            cache.on_change_of(kind, move |change| {
+                for key in woken(how, own, &seen, change) {
+                    wake(Line::of(&change.key.namespace, is_asked(change)), key);
+                }
+            });
+        }
+    }
+}
+
 /// Runs a controller until `leading` is cancelled.
 ///
 /// # Panics
 /// When the cache lacks a kind of `WAKES`, or none is [`Wake::own`].
-pub async fn run<C: Controller>(
+pub async fn run(
+    controller: Row,
     cache: Cache,
     executor: Executor,
     ctx: Context,
     leading: CancellationToken,
 ) {
     let queue = Queue::new(ctx.clock.clone());
-    let own = own_kind(C::WAKES);
-    for wake in C::WAKES {
-        let (queue, cache2, leading2) = (queue.clone(), cache.clone(), leading.clone());
-        let how = wake.how;
-        cache.on_change_of(wake.kind, move |change| {
-            if !leading2.is_cancelled() {
-                for key in woken(how, own, &cache2, change) {
-                    queue.add_to(Line::of(&change.key.namespace, is_asked(change)), key);
-                }
-            }
-        });
-    }
+    let waiting = queue.clone();
+    controller.listen(&cache, move |line, key| waiting.add_to(line, key));
     tokio::select! {
         () = leading.cancelled() => return,
         () = cache.synced() => {}
     }
-    for key in cache.keys(own) {
+    for key in controller.keys(&cache) {
         queue.add(key);
     }
-    tracing::info!(controller = C::NAME, "controller started");
+    tracing::info!(controller = controller.name, "controller started");
     let mut working = FuturesUnordered::new();
     loop {
         tokio::select! {
             () = leading.cancelled() => break,
-            key = queue.next(), if working.len() < C::KEYS_MAX => {
-                working.push(work::<C>(&cache, &executor, &queue, &ctx.clock, key));
+            key = queue.next(), if working.len() < controller.keys_max => {
+                working.push(work(&controller, &cache, &executor, &queue, &ctx.clock, key));
             }
             Some(()) = working.next() => {}
         }
@@ -180,34 +222,33 @@ fn woken(how: How, own: &str, cache: &Cache, change: &Changed<'_>) -> Vec<Key> {
     }
 }
 
-async fn work<C: Controller>(
+async fn work(
+    controller: &Row,
     cache: &Cache,
     executor: &Executor,
     queue: &Queue<Key>,
     clock: &Clock,
     key: Key,
 ) {
-    let Some(seen) = C::observe(cache, &key) else {
+    let Some(plan) = (controller.decide)(cache, &key, None, clock.now()) else {
         queue.forget(&key);
         queue.done(&key);
         return;
     };
-    let plan = C::reconcile(&seen, clock.now());
     let requeue_after = plan.requeue_after;
     let done = if plan.is_empty() { Done::default() } else { executor.run(plan).await };
-    shown::<C>(cache, &key, &done).await;
+    shown(controller, cache, &key, &done).await;
     match done.error {
         None => queue.forget(&key),
         Some(error) => {
             // A conflict is part of life: the next look has it right.
             if error.is_conflict() || error.is_already_exists() {
-                tracing::debug!(controller = C::NAME, %key, %error, "plan overtaken");
+                tracing::debug!(controller = controller.name, %key, %error, "plan overtaken");
             } else {
-                tracing::info!(controller = C::NAME, %key, %error, "plan failed, trying again");
-                let seen = C::observe(cache, &key);
-                let plan = seen.map(|seen| C::refused(&seen, &error, clock.now()));
+                tracing::info!(controller = controller.name, %key, %error, "plan failed, trying again");
+                let plan = (controller.decide)(cache, &key, Some(&error), clock.now());
                 if let Some(plan) = plan.filter(|plan| !plan.is_empty()) {
-                    shown::<C>(cache, &key, &executor.run(plan).await).await;
+                    shown(controller, cache, &key, &executor.run(plan).await).await;
                 }
             }
             queue.retry(&key);
@@ -220,12 +261,12 @@ async fn work<C: Controller>(
 }
 
 /// Waits until the cache shows what was written.
-async fn shown<C: Controller>(cache: &Cache, key: &Key, done: &Done) {
+async fn shown(controller: &Row, cache: &Cache, key: &Key, done: &Done) {
     if done.expect.is_empty() {
         return;
     }
     let seen = cache.reached(&done.expect);
     if tokio::time::timeout(EXPECT_TIMEOUT, seen).await.is_err() {
-        tracing::warn!(controller = C::NAME, %key, "cache has not shown what was written");
+        tracing::warn!(controller = controller.name, %key, "cache has not shown what was written");
     }
 }

@@ -633,6 +633,7 @@ pub fn status_patch(
         uid: uid.to_owned(),
         resource_version: resource_version.to_owned(),
         merge_patch: Bytes::from(merge_patch.to_string()),
+        strategic: false,
     }
 }
 

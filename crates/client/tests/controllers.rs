@@ -61,7 +61,13 @@ fn run_sets(api: &FakeApi) -> Context {
     let (cache, ctx, client) = start(api);
     let executor = Executor::new(client, Recorder::silent());
     let leading = ctx.shutdown.clone();
-    ctx.tasks.job(controller::run::<Sets>(cache, executor, ctx.clone(), leading));
+    ctx.tasks.job(controller::run(
+        controller::Row::of::<Sets>(),
+        cache,
+        executor,
+        ctx.clone(),
+        leading,
+    ));
     ctx
 }
 

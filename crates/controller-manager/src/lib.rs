@@ -1,17 +1,17 @@
 //! All controllers, leader elected.
 //!
 //! A controller is two functions, `observe` and `reconcile`, and a list of what wakes it (`client::Controller`); the
-//! list of them is in [`run`]. Two that work on all kinds run loops of their own: [`controllers::garbage`] and
+//! list of them is [`CONTROLLERS`]. Two that work on all kinds run loops of their own: [`controllers::garbage`] and
 //! [`controllers::namespace`]. [`pods`] is what several of them need to know of pods, [`revisions`] the history that
 //! DaemonSets and StatefulSets keep.
 
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use client::cache::{namespace_of, owner_uids, service_of};
-use client::controller;
+use client::cache::{CacheBuilder, namespace_of, owner_uids, service_of};
+use client::controller::{self, Row};
 use client::lease::{Election, lead};
-use client::{Cache, Client, Controller, Executor, Recorder, Select};
+use client::{Cache, Client, Executor, Recorder, Select};
 use daemon::{Channel, Context, Running};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
@@ -80,6 +80,46 @@ use controllers::volumes::{VolumeBinder, VolumeReclaim};
 
 const COMPONENT: &str = "kube-controller-manager";
 
+/// Those that decide about one object at a time.
+pub const CONTROLLERS: &[Row] = &[
+    Row::of::<Deployments>(),
+    Row::of::<ReplicaSets>(),
+    Row::of::<ReplicationControllers>(),
+    Row::of::<DaemonSets>(),
+    Row::of::<StatefulSets>(),
+    Row::of::<Jobs>(),
+    Row::of::<CronJobs>(),
+    Row::of::<Disruptions>(),
+    Row::of::<StaleDisruptions>(),
+    Row::of::<StrayPods>(),
+    Row::of::<EndpointSlices>(),
+    Row::of::<EndpointsObjects>(),
+    Row::of::<EndpointsLeft>(),
+    Row::of::<EndpointsMirror>(),
+    Row::of::<Balancer>(),
+    Row::of::<ServiceAccounts>(),
+    Row::of::<RootCas>(),
+    Row::of::<ServiceCidrs>(),
+    Row::of::<NodeRanges>(),
+    Row::of::<NodeLifecycle>(),
+    Row::of::<NodeTtl>(),
+    Row::of::<PodEviction>(),
+    Row::of::<ClaimProtection>(),
+    Row::of::<VolumeProtection>(),
+    Row::of::<ClassProtection>(),
+    Row::of::<RoleAggregation>(),
+    Row::of::<CertificateSigning>(),
+    Row::of::<VolumeBinder>(),
+    Row::of::<VolumeReclaim>(),
+    Row::of::<VolumeExpander>(),
+    Row::of::<VolumeAttachments>(),
+    Row::of::<EphemeralVolumes>(),
+    Row::of::<PodClaims>(),
+    Row::of::<ClaimRelease>(),
+    Row::of::<DeviceEviction>(),
+    Row::of::<PolicyStatus>(),
+];
+
 /// Runs the controllers over a socket to the API server.
 ///
 /// # Errors
@@ -146,61 +186,15 @@ fn source(controller: &str) -> String {
 /// All controllers, until `leading` ends.
 async fn work(client: Client, ctx: Context, leading: CancellationToken) {
     // The watches end with leadership.
-    let inner = Context { shutdown: leading.clone(), ..ctx };
-    let cache = cache(&client, &inner);
+    let inner = ctx.until(leading.clone());
+    let cache = kinds(&client).start(&inner);
     let executor =
         Executor::new(client.clone(), Recorder::start(client.clone(), COMPONENT, "", &inner));
     Pulses::listen(&cache, &inner.clock);
-    macro_rules! start {
-        ($($controller:ty),* $(,)?) => {
-            [$(
-                controller::run::<$controller>(
-                    cache.clone(),
-                    executor.named(&source(<$controller as Controller>::NAME)),
-                    inner.clone(),
-                    leading.clone(),
-                ).boxed()
-            ),*]
-        };
-    }
-    let controllers = start!(
-        Deployments,
-        ReplicaSets,
-        ReplicationControllers,
-        DaemonSets,
-        StatefulSets,
-        Jobs,
-        CronJobs,
-        Disruptions,
-        StaleDisruptions,
-        StrayPods,
-        EndpointSlices,
-        EndpointsObjects,
-        EndpointsLeft,
-        EndpointsMirror,
-        Balancer,
-        ServiceAccounts,
-        RootCas,
-        ServiceCidrs,
-        NodeRanges,
-        NodeLifecycle,
-        NodeTtl,
-        PodEviction,
-        ClaimProtection,
-        VolumeProtection,
-        ClassProtection,
-        RoleAggregation,
-        CertificateSigning,
-        VolumeBinder,
-        VolumeReclaim,
-        VolumeExpander,
-        VolumeAttachments,
-        EphemeralVolumes,
-        PodClaims,
-        ClaimRelease,
-        DeviceEviction,
-        PolicyStatus,
-    );
+    let controllers = CONTROLLERS.iter().map(|row| {
+        let executor = executor.named(&source(row.name));
+        controller::run(*row, cache.clone(), executor, inner.clone(), leading.clone()).boxed()
+    });
     // Unlike a join, this asks only those that were woken.
     let all = FuturesUnordered::from_iter(controllers);
     all.push(loops(&client, &cache, &executor, &inner, &leading).boxed());
@@ -237,7 +231,8 @@ async fn loops(
 }
 
 /// The kinds that controllers read, and how they find them.
-fn cache(client: &Client, ctx: &Context) -> Cache {
+#[must_use]
+pub fn kinds(client: &Client) -> CacheBuilder {
     let node = |pod: &Pod| -> Vec<String> {
         pod.spec.iter().filter_map(|s| s.node_name.clone()).collect()
     };
@@ -304,5 +299,4 @@ fn cache(client: &Client, ctx: &Context) -> Cache {
         .kind::<APIService>(Select::all())
         .kind::<CertificateSigningRequest>(Select::all())
         .kind::<Lease>(Select::many().namespace("kube-node-lease").project(&["spec.renewTime"]))
-        .start(ctx)
 }

@@ -162,7 +162,7 @@ pub fn claim<T: Object, O: Object>(
     }
     let plan = plan.each(orphans, |one| {
         let owners = json!({"metadata": {"ownerReferences": [controlled_by(owner)]}});
-        Action::strategic(&**one, owners)
+        Action::strategic(&**one, owners).unless_leaving(owner)
     });
     let plan = plan.each(lost, |one| {
         let owners = json!([{"$patch": "delete", "uid": owner.metadata().uid}]);

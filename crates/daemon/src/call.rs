@@ -100,16 +100,17 @@ impl Callee<'_> {
         body: Vec<u8>,
         timeout: Duration,
     ) -> anyhow::Result<(StatusCode, Bytes)> {
-        self.ask(Method::POST, body, timeout).await
+        self.ask(Method::POST, &[], body, timeout).await
     }
 
-    /// The same with any method.
+    /// The same with any method, and more headers.
     ///
     /// # Errors
     /// When there is no whole answer within `timeout`.
     pub async fn ask(
         &self,
         method: Method,
+        headers: &[(&str, &str)],
         body: Vec<u8>,
         timeout: Duration,
     ) -> anyhow::Result<(StatusCode, Bytes)> {
@@ -117,7 +118,7 @@ impl Callee<'_> {
             Method::POST => "Post",
             _ => "Get",
         };
-        let call = async { exchange(&self.way()?.kept(), self.url, method, body).await };
+        let call = async { exchange(&self.way()?.kept(), self.url, method, headers, body).await };
         match tokio::time::timeout(timeout, call).await {
             Ok(answer) => answer.with_context(|| format!("{verb} {:?}", self.url)),
             Err(_) => bail!("{verb} {:?}: context deadline exceeded", self.url),
@@ -274,9 +275,12 @@ async fn exchange(
     client: &Kept,
     url: &str,
     method: Method,
+    headers: &[(&str, &str)],
     body: Vec<u8>,
 ) -> anyhow::Result<(StatusCode, Bytes)> {
-    let request = Request::builder()
+    let request = headers
+        .iter()
+        .fold(Request::builder(), |request, (name, value)| request.header(*name, *value))
         .method(method)
         .uri(url)
         .header(header::CONTENT_TYPE, "application/json")

@@ -41,6 +41,12 @@ impl Context {
         }
     }
 
+    /// The same for work that ends before the daemon, as a leader's does. `over` is a child of its shutdown.
+    #[must_use]
+    pub fn until(&self, over: CancellationToken) -> Self {
+        Self { tasks: self.tasks.until(over.clone()), shutdown: over, ..self.clone() }
+    }
+
     /// The surroundings of a daemon that lives inside this one: its own tasks and readiness,
     /// ended with us, the same clock and metrics.
     #[must_use]

@@ -11,14 +11,16 @@ use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use bytes::BytesMut;
+use bytes::{Buf as _, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio_util::io::poll_write_buf;
 
 /// What is held at most: what TLS takes at once. Larger writes are not copied.
 const HELD_BYTES_MAX: usize = 64 << 10;
 /// Who has more to say than this gets all the room at once.
 const LITTLE_BYTES: usize = 8 << 10;
+/// What is copied at once, by us and by TLS. For more glibc takes an instruction that crawls on AMD's Zen 3 and 4 when both buffers
+/// begin at nearly the same place in a page, as these do (glibc bug 30994): it was half the time of a list.
+const COPY_BYTES: usize = 2 << 10;
 /// Turns after which what is held leaves, whatever else comes.
 const TURNS_MAX: usize = 2;
 
@@ -41,9 +43,12 @@ impl<I: AsyncWrite + Unpin> Gathered<I> {
 
     /// Writes what is held.
     fn send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let piece = if self.io.is_write_vectored() { COPY_BYTES } else { HELD_BYTES_MAX };
         while !self.held.is_empty() {
-            if ready!(poll_write_buf(Pin::new(&mut self.io), cx, &mut self.held))? == 0 {
-                return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
+            let pieces: Vec<_> = self.held.chunks(piece).map(IoSlice::new).collect();
+            match ready!(Pin::new(&mut self.io).poll_write_vectored(cx, &pieces))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                written => self.held.advance(written),
             }
         }
         self.turns = 0;
@@ -112,7 +117,7 @@ impl<I: AsyncWrite + Unpin> AsyncWrite for Gathered<I> {
         let before = this.held.len();
         let room = if before + bytes > LITTLE_BYTES { HELD_BYTES_MAX } else { LITTLE_BYTES };
         this.held.reserve(room - before);
-        for buf in bufs {
+        for buf in bufs.iter().flat_map(|buf| buf.chunks(COPY_BYTES)) {
             this.held.extend_from_slice(&buf[..buf.len().min(room - this.held.len())]);
         }
         this.more = true;

@@ -16,13 +16,14 @@ use rustls::ServerConfig;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
+use tokio_util::sync::CancellationToken;
 use tower::{Service, ServiceExt};
 
 use crate::authority::Mended;
 use crate::channel::BoxError;
 use crate::context::Context;
 use crate::gathered::Gathered;
-use crate::tls::{PeerCertificates, PeerNamed};
+use crate::tls::Peer;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a connection may be without a request, and a request without the end of its head: as long as upstream
@@ -41,10 +42,6 @@ const STREAM_SEND_BYTES_MAX: usize = 128 << 10;
 /// What is kept of an HTTP/1.1 request whose headers are not all there.
 const HEADER_BYTES_MAX: usize = 64 << 10;
 
-/// The address of the other end of the connection, as a request extension.
-#[derive(Debug, Clone, Copy)]
-pub struct PeerAddress(pub SocketAddr);
-
 /// Binds `address`; a plain-text listener is refused outside loopback.
 ///
 /// # Errors
@@ -60,7 +57,7 @@ pub async fn bind(address: &str, tls: bool) -> anyhow::Result<TcpListener> {
 }
 
 /// Serves `service` on `listener` until shutdown, then lets open requests end for a few seconds.
-/// Requests carry [`PeerAddress`], [`PeerCertificates`] and [`PeerNamed`] as extensions.
+/// Requests carry their [`Peer`] as an extension.
 ///
 /// # Errors
 /// Never for a single connection; only when the listener itself breaks.
@@ -73,6 +70,35 @@ pub async fn serve<S, B>(
 where
     S: Service<Request<Incoming>, Response = Response<B>, Error = Infallible, Future: Send>,
     S: Clone + Send + Sync + 'static,
+    B: Body<Data: Send, Error: Into<BoxError>> + Send + 'static,
+{
+    let each = move |_, peer: Peer| {
+        TowerToHyperService::new(service.map_request(move |mut request: Request<Incoming>| {
+            request.extensions_mut().insert(peer.clone());
+            request
+        }))
+    };
+    serve_each(listener, tls, each, ctx).await
+}
+
+/// As [`serve`], with a service that `each` makes for a connection from that address.
+///
+/// # Errors
+/// As [`serve`].
+pub async fn serve_each<S, B>(
+    listener: TcpListener,
+    tls: Option<Arc<ServerConfig>>,
+    each: impl FnOnce(SocketAddr, Peer) -> S + Clone + Send + 'static,
+    ctx: Context,
+) -> anyhow::Result<()>
+where
+    S: hyper::service::Service<
+            Request<Incoming>,
+            Response = Response<B>,
+            Error = Infallible,
+            Future: Send,
+        >,
+    S: Send + 'static,
     B: Body<Data: Send, Error: Into<BoxError>> + Send + 'static,
 {
     let acceptor = tls.map(TlsAcceptor::from);
@@ -91,15 +117,19 @@ where
                 continue;
             }
         };
-        let (acceptor, service, ctx2) = (acceptor.clone(), service.clone(), ctx.clone());
+        // A token of its own: it is locked at each turn of the connection.
+        let (acceptor, each, shutdown) =
+            (acceptor.clone(), each.clone(), ctx.shutdown.child_token());
         ctx.tasks.job(async move {
             let served = async {
                 stream.set_nodelay(true)?;
                 let Some(acceptor) = acceptor else {
-                    return http(stream, peer, PeerCertificates::default(), service, ctx2).await;
+                    return http(Box::new(stream), each(peer, Peer::new(None)), shutdown).await;
                 };
                 match shaken(stream, peer, &acceptor).await? {
-                    Some((stream, peers)) => http(stream, peer, peers, service, ctx2).await,
+                    Some((stream, proved)) => {
+                        http(Box::new(stream), each(peer, proved), shutdown).await
+                    }
                     None => Ok(()),
                 }
             };
@@ -115,7 +145,7 @@ async fn shaken(
     stream: TcpStream,
     peer: SocketAddr,
     acceptor: &TlsAcceptor,
-) -> anyhow::Result<Option<(TlsStream<TcpStream>, PeerCertificates)>> {
+) -> anyhow::Result<Option<(TlsStream<TcpStream>, Peer)>> {
     let shaken = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream))
         .await
         .context("TLS handshake took too long")?;
@@ -129,31 +159,29 @@ async fn shaken(
         }
     };
     let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default();
-    let certificates = certificates.iter().map(|c| c.clone().into_owned()).collect();
-    Ok(Some((stream, PeerCertificates(certificates))))
+    let proved = Peer::new(certificates.first().map(|leaf| leaf.clone().into_owned()));
+    Ok(Some((stream, proved)))
 }
 
-async fn http<I, S, B>(
-    io: I,
-    peer: SocketAddr,
-    certificates: PeerCertificates,
+/// A connection with TLS or without, so that the code of HTTP is there once.
+trait Link: AsyncRead + AsyncWrite + Unpin + Send {}
+impl<I: AsyncRead + AsyncWrite + Unpin + Send> Link for I {}
+
+async fn http<S, B>(
+    io: Box<dyn Link>,
     service: S,
-    ctx: Context,
+    shutdown: CancellationToken,
 ) -> anyhow::Result<()>
 where
-    I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    S: Service<Request<Incoming>, Response = Response<B>, Error = Infallible, Future: Send>,
-    S: Clone + Send + Sync + 'static,
+    S: hyper::service::Service<
+            Request<Incoming>,
+            Response = Response<B>,
+            Error = Infallible,
+            Future: Send,
+        >,
+    S: Send + 'static,
     B: Body<Data: Send, Error: Into<BoxError>> + Send + 'static,
 {
-    let named = PeerNamed::default();
-    let service = service.map_request(move |mut request: Request<Incoming>| {
-        request.extensions_mut().insert(PeerAddress(peer));
-        request.extensions_mut().insert(certificates.clone());
-        request.extensions_mut().insert(named.clone());
-        request
-    });
-    let service = TowerToHyperService::new(service);
     let mut builder = Builder::new(TokioExecutor::new());
     builder
         .http1()
@@ -172,8 +200,9 @@ where
         .serve_connection_with_upgrades(TokioIo::new(Gathered::new(Mended::new(io))), service);
     let mut served = std::pin::pin!(served);
     tokio::select! {
+        biased;
         end = served.as_mut() => end.map_err(|error| anyhow::anyhow!(error)),
-        () = ctx.shutdown.cancelled() => {
+        () = shutdown.cancelled() => {
             served.as_mut().graceful_shutdown();
             match tokio::time::timeout(DRAIN_TIMEOUT, served).await {
                 Ok(end) => end.map_err(|error| anyhow::anyhow!(error)),
@@ -206,9 +235,9 @@ mod tests {
             Ok::<_, Infallible>(Response::new(authority.unwrap_or_default()))
         };
         let (mut client, server) = tokio::io::duplex(1 << 16);
-        let peer = SocketAddr::from(([127, 0, 0, 1], 1));
         let service = tower::service_fn(answer);
-        let served = http(server, peer, PeerCertificates::default(), service, ctx.clone());
+        let served =
+            http(Box::new(server), TowerToHyperService::new(service), ctx.shutdown.clone());
         let asked = async {
             let settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];
             let literal = [&[0x41, 9][..], b"http://a1"].concat();

@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
@@ -11,6 +12,9 @@ use crate::context::Context;
 use crate::telemetry;
 
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// Containers inherit it, and some programs go through all files that they may have.
+const FILES_MAX: u64 = 1 << 20;
+const FILES_EXPECTED: i32 = 4096;
 
 /// Runs daemon `name` until a signal or failure; the whole of its `main`.
 pub fn start<C, F, R>(name: &'static str, run: F) -> ExitCode
@@ -43,11 +47,25 @@ where
         Action::Run => {
             let config = load::<C>(name, args)?;
             telemetry::start(&config.log)?;
-            let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-            return runtime.block_on(supervise(config, run));
+            return runtime()?.block_on(supervise(config, run));
         }
     }
     Ok(())
+}
+
+/// The threads of a daemon, in a process that is ready for many connections.
+///
+/// # Errors
+/// When the machine has no room for them.
+pub fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
+    // Shells and systemd allow 1,024 files until a program asks for more.
+    let (allowed, most) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    setrlimit(Resource::RLIMIT_NOFILE, allowed.max(most.min(FILES_MAX)), most)?;
+    // Once there are threads, each doubling of the table of files stops the caller for tens of milliseconds (`synchronize_rcu`).
+    if let Err(error) = rustix::io::fcntl_dupfd_cloexec(std::io::stderr(), FILES_EXPECTED - 1) {
+        tracing::debug!(%error, "the table of files stays small");
+    }
+    tokio::runtime::Builder::new_multi_thread().enable_all().build()
 }
 
 async fn supervise<C, F, R>(config: Whole<C>, run: F) -> anyhow::Result<()>

@@ -16,6 +16,8 @@ use tokio_util::task::TaskTracker;
 pub struct Tasks {
     tracker: TaskTracker,
     shutdown: CancellationToken,
+    /// From when on parts may end.
+    over: CancellationToken,
     failure: Arc<Mutex<Option<anyhow::Error>>>,
 }
 
@@ -23,7 +25,16 @@ impl Tasks {
     /// No tasks yet; `shutdown` is cancelled by the first part that fails.
     #[must_use]
     pub fn new(shutdown: CancellationToken) -> Self {
-        Self { tracker: TaskTracker::new(), shutdown, failure: Arc::default() }
+        Self {
+            tracker: TaskTracker::new(),
+            over: shutdown.clone(),
+            shutdown,
+            failure: Arc::default(),
+        }
+    }
+
+    pub(crate) fn until(&self, over: CancellationToken) -> Self {
+        Self { over, ..self.clone() }
     }
 
     /// Spawns a part of the daemon, which runs until shutdown. If it ends earlier, with an error,
@@ -40,18 +51,18 @@ impl Tasks {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        let shutdown = self.shutdown.clone();
+        let over = self.over.clone();
         self.part(name, async move {
-            shutdown.run_until_cancelled(part).await;
+            over.run_until_cancelled(part).await;
             Ok(())
         });
     }
 
     fn watched(&self, name: &'static str, part: BoxFuture<'static, anyhow::Result<()>>) {
-        let (shutdown, failure) = (self.shutdown.clone(), self.failure.clone());
+        let Self { shutdown, over, failure, .. } = self.clone();
         self.tracker.spawn(async move {
             let end = std::panic::AssertUnwindSafe(part).catch_unwind().await;
-            if shutdown.is_cancelled() && !matches!(end, Err(_) | Ok(Err(_))) {
+            if over.is_cancelled() && !matches!(end, Err(_) | Ok(Err(_))) {
                 return;
             }
             let error = match end {
@@ -116,5 +127,15 @@ mod tests {
         tasks.part("loop", async { panic!("planted") });
         token.cancelled().await;
         assert!(tasks.join().await.is_err());
+    }
+
+    #[tokio::test]
+    async fn a_leaders_parts_end_without_the_daemon() {
+        let shutdown = CancellationToken::new();
+        let (tasks, leading) = (Tasks::new(shutdown.clone()), shutdown.child_token());
+        tasks.until(leading.clone()).endless("watch", std::future::pending());
+        leading.cancel();
+        tasks.join().await.unwrap();
+        assert!(!shutdown.is_cancelled());
     }
 }

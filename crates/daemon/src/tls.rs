@@ -55,22 +55,34 @@ pub struct ServerTls {
     pub client_required: bool,
 }
 
-/// The certificates that the client of this connection proved, leaf first; empty without one.
-#[derive(Debug, Clone, Default)]
-pub struct PeerCertificates(pub Arc<[CertificateDer<'static>]>);
+/// The client of a connection, as an extension of its requests. Clones share it.
+#[derive(Debug, Clone)]
+pub struct Peer(Arc<Proved>);
 
-/// What a service has read from the client's certificates, kept for all requests of the connection, as whose extension it
-/// comes. What that is only the service knows.
-#[derive(Debug, Clone, Default)]
-pub struct PeerNamed(Arc<OnceLock<Box<dyn Any + Send + Sync>>>);
+#[derive(Debug)]
+struct Proved {
+    certificate: Option<CertificateDer<'static>>,
+    /// What a service has read from it. What that is only the service knows.
+    named: OnceLock<Box<dyn Any + Send + Sync>>,
+}
 
-impl PeerNamed {
-    /// What is kept, made by `make` at the first request; none if it was of another type then.
+impl Peer {
+    pub(crate) fn new(certificate: Option<CertificateDer<'static>>) -> Self {
+        Self(Arc::new(Proved { certificate, named: OnceLock::new() }))
+    }
+
+    /// The certificate that it has proved to be its own.
+    #[must_use]
+    pub fn certificate(&self) -> Option<&CertificateDer<'static>> {
+        self.0.certificate.as_ref()
+    }
+
+    /// What is kept for all requests, made by `make` at the first request; none if it was of another type then.
     pub fn get_or_make<T: Clone + Send + Sync + 'static>(
         &self,
         make: impl FnOnce() -> T,
     ) -> Option<T> {
-        self.0.get_or_init(|| Box::new(make())).downcast_ref().cloned()
+        self.0.named.get_or_init(|| Box::new(make())).downcast_ref().cloned()
     }
 }
 

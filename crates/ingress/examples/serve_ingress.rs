@@ -10,8 +10,11 @@ use tokio_util::sync::CancellationToken;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-#[tokio::main]
-async fn main() {
+fn main() {
+    daemon::runtime().unwrap().block_on(serve());
+}
+
+async fn serve() {
     let arguments: Vec<String> = std::env::args().collect();
     let [_, http, https, port, cert, key] = arguments.as_slice() else { panic!("see the source") };
     let api = FakeApi::new();

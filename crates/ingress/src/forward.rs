@@ -1,21 +1,23 @@
 //! Passes a request on to a pod, and its answer back.
 
-use std::net::SocketAddr;
+use std::convert::Infallible;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use daemon::Context;
-use daemon::serve::PeerAddress;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::{Request, Response, StatusCode};
 use http_body_util::{Either, Full};
 use hyper::body::Incoming;
+use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 
 use crate::certificates::Certificates;
 use crate::limit::Limits;
-use crate::metrics::Metrics;
+use crate::metrics::{Last, Metrics};
 use crate::pods::{Failure, Lent, Passed, Pods};
 use crate::routes::{Backend, Routes};
 
@@ -62,13 +64,17 @@ fn say(status: StatusCode, text: &str) -> Answer {
     answer
 }
 
-/// The host that a client asks for, without a port.
-fn host<B>(request: &Request<B>) -> String {
-    let named = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
-    let host = request.uri().authority().map(http::uri::Authority::as_str).or(named);
-    let host = host.unwrap_or_default();
+/// The host that a client asks for, as it wrote it.
+fn named<B>(request: &Request<B>) -> HeaderValue {
+    let authority = request.uri().authority().and_then(|all| all.as_str().parse().ok());
+    let named = authority.or_else(|| request.headers().get(header::HOST).cloned());
+    named.unwrap_or(HeaderValue::from_static(""))
+}
+
+fn without_port(named: &HeaderValue) -> &str {
+    let host = named.to_str().unwrap_or_default();
     let end = host.rfind(':').filter(|at| host[at + 1..].bytes().all(|b| b.is_ascii_digit()));
-    host[..end.unwrap_or(host.len())].to_owned()
+    &host[..end.unwrap_or(host.len())]
 }
 
 /// Whether a pod could take a path for one outside of the rule that it fits.
@@ -122,108 +128,126 @@ impl Front {
     pub(crate) fn set(&self, routes: Routes) {
         self.parts.routes.store(Arc::new(routes));
     }
+}
 
-    /// Answers a request; `secure` if it came over TLS.
-    pub(crate) async fn answer(&self, request: Request<Incoming>, secure: bool) -> Answer {
-        let parts = &self.parts;
-        let peer = request.extensions().get::<PeerAddress>().map(|peer| peer.0);
-        let (host, path) = (host(&request), request.uri().path());
+/// The connection of one client.
+pub(crate) struct Visit {
+    front: Arc<Front>,
+    peer: IpAddr,
+    /// The same as pods are told it.
+    told: HeaderValue,
+    secure: bool,
+    counted: Mutex<Last>,
+}
+
+impl Visit {
+    /// `secure` if it came over TLS.
+    pub(crate) fn new(front: Arc<Front>, peer: IpAddr, secure: bool) -> Self {
+        let told = peer.to_string().parse().expect("an address has no odd signs");
+        Self { front, peer, told, secure, counted: Mutex::default() }
+    }
+
+    /// Answers a request.
+    pub(crate) async fn answer(
+        self: Arc<Self>,
+        mut request: Request<Incoming>,
+    ) -> Result<Answer, Infallible> {
+        let parts = &self.front.parts;
+        let named = named(&request);
+        let (host, path) = (without_port(&named), request.uri().path());
         let logged = parts
             .access_log
             .then(|| (request.method().clone(), path.to_owned(), parts.ctx.clock.monotonic()));
-        let backend = parts.routes.load().find(&host, path).cloned();
+        let backend = parts.routes.load().find(host, path).cloned();
         let answer = match &backend {
             _ if leads_up(path) => say(StatusCode::BAD_REQUEST, "the path has \"..\" in it"),
             None => say(StatusCode::NOT_FOUND, "no Ingress has a rule for this"),
-            Some(backend) => self.pass(request, backend, &host, peer, secure).await,
+            Some(backend) => match self.refusal(&request, backend, host) {
+                Some(refusal) => refusal,
+                None => {
+                    let upgrade = self.rewrite(&mut request, &named);
+                    let (head, body) = request.into_parts();
+                    self.send(&head, &body.into(), backend, upgrade).await
+                }
+            },
         };
         let status = answer.status().as_u16();
         let ingress = backend.as_ref().map_or("", |backend| backend.ingress.as_str());
-        parts.metrics.answered(ingress, status);
+        parts.metrics.answered(ingress, status, &mut self.counted.lock());
         if let Some((method, path, began)) = logged {
             let ms = parts.ctx.clock.monotonic().saturating_sub(began).as_millis();
-            let peer = peer.map(|peer| peer.ip().to_string());
-            tracing::info!(peer, %method, host, path, ingress, status, ms, "request");
+            tracing::info!(peer = %self.peer, %method, host, path, ingress, status, ms, "request");
         }
-        answer
+        Ok(answer)
     }
 
-    async fn pass(
+    /// What we answer in place of a pod.
+    fn refusal(
         &self,
-        request: Request<Incoming>,
+        request: &Request<Incoming>,
         backend: &Backend,
         host: &str,
-        peer: Option<SocketAddr>,
-        secure: bool,
-    ) -> Answer {
-        let parts = &self.parts;
-        if !secure && backend.redirect && parts.certificates.find(host).is_some() {
+    ) -> Option<Answer> {
+        let parts = &self.front.parts;
+        if !self.secure && backend.redirect && parts.certificates.find(host).is_some() {
             let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
             let mut answer = say(StatusCode::PERMANENT_REDIRECT, "use https");
             if let Ok(place) = HeaderValue::from_str(&format!("https://{host}{path}")) {
                 answer.headers_mut().insert(header::LOCATION, place);
             }
-            return answer;
+            return Some(answer);
         }
-        if let (Some(rate), Some(peer)) = (backend.rate, peer)
-            && !parts.limits.allow(peer.ip(), &backend.ingress, rate, parts.ctx.clock.monotonic())
+        if let Some(rate) = backend.rate
+            && !parts.limits.allow(self.peer, &backend.ingress, rate, parts.ctx.clock.monotonic())
         {
-            return say(StatusCode::TOO_MANY_REQUESTS, "too many requests");
+            return Some(say(StatusCode::TOO_MANY_REQUESTS, "too many requests"));
         }
-        if backend.endpoints.is_empty() {
-            return say(StatusCode::SERVICE_UNAVAILABLE, "no pod is ready to answer");
-        }
-        self.send(request, backend, host, peer, secure).await
+        let nobody = || say(StatusCode::SERVICE_UNAVAILABLE, "no pod is ready to answer");
+        backend.endpoints.is_empty().then(nobody)
     }
 
-    async fn send(
-        &self,
-        mut request: Request<Incoming>,
-        backend: &Backend,
-        host: &str,
-        peer: Option<SocketAddr>,
-        secure: bool,
-    ) -> Answer {
+    /// Makes the headers those for a pod. Returns the client's side of a change of protocol, if it asks for one.
+    fn rewrite(&self, request: &mut Request<Incoming>, named: &HeaderValue) -> Option<OnUpgrade> {
         // With HTTP/2 in a tunnel, a client could ask the pod for any path.
         let is_h2c = |to: &HeaderValue| {
             to.as_bytes().windows(3).any(|word| word.eq_ignore_ascii_case(b"h2c"))
         };
-        let upgrade = request.headers().get(header::UPGRADE).filter(|to| !is_h2c(to)).cloned();
-        let client_side = upgrade.is_some().then(|| hyper::upgrade::on(&mut request));
-        let (mut head, body) = request.into_parts();
-        trim(&mut head.headers);
-        join_cookies(&mut head.headers);
-        if let Some(protocol) = upgrade {
-            head.headers.insert(header::UPGRADE, protocol);
-            head.headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
-        }
-        let peer = peer.map(|peer| peer.ip().to_string()).unwrap_or_default();
-        let scheme = if secure { "https" } else { "http" };
+        let headers = request.headers_mut();
+        let upgrade = headers.get(header::UPGRADE).filter(|to| !is_h2c(to)).cloned();
+        trim(headers);
+        join_cookies(headers);
+        headers.reserve(FORWARDED.len() + 1);
+        let scheme = HeaderValue::from_static(if self.secure { "https" } else { "http" });
         // What a client says of itself here would be believed by the pod.
-        for (name, value) in FORWARDED.into_iter().zip([&peer, &peer, scheme, host]) {
-            if let Ok(value) = HeaderValue::from_str(value) {
-                head.headers.insert(name, value);
-            }
-        }
-        if let Some(authority) = head.uri.authority()
-            && let Ok(value) = HeaderValue::from_str(authority.as_str())
-        {
-            head.headers.insert(header::HOST, value);
+        for (name, value) in FORWARDED.into_iter().zip([&self.told, &self.told, &scheme, named]) {
+            headers.insert(name, value.clone());
         }
         // A client of HTTP/1.0 need name no host, but we do.
-        head.headers.entry(header::HOST).or_insert(HeaderValue::from_static("localhost"));
-        let body = Lent::from(body);
+        let host = Some(named.clone()).filter(|named| !named.is_empty());
+        headers.insert(header::HOST, host.unwrap_or(HeaderValue::from_static("localhost")));
+        headers.insert(header::UPGRADE, upgrade?);
+        headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
+        Some(hyper::upgrade::on(request))
+    }
+
+    async fn send(
+        &self,
+        head: &http::request::Parts,
+        body: &Lent,
+        backend: &Backend,
+        upgrade: Option<OnUpgrade>,
+    ) -> Answer {
         let first = rand::random_range(0..backend.endpoints.len());
-        let all = backend.endpoints.iter().cycle().skip(first);
-        for endpoint in all.take(TRIES.min(backend.endpoints.len())) {
-            let answer = async {
+        let all = backend.endpoints[first..].iter().chain(&backend.endpoints[..first]);
+        for endpoint in all.take(TRIES) {
+            let answer = std::pin::pin!(async {
                 match backend.http2 {
-                    true => Box::pin(self.pods.http2(*endpoint, &head, &body)).await,
-                    false => self.pods.http1(*endpoint, &head, &body).await,
+                    true => Box::pin(self.front.pods.http2(*endpoint, head, body)).await,
+                    false => self.front.pods.http1(*endpoint, head, body).await,
                 }
-            };
+            });
             match tokio::time::timeout(backend.timeout, answer).await {
-                Ok(Ok(answer)) => return self.back(answer, client_side),
+                Ok(Ok(answer)) => return self.back(answer, upgrade),
                 Ok(Err(Failure::Unreached(error))) => {
                     tracing::info!(%endpoint, %error, "pod does not take the connection");
                 }
@@ -238,18 +262,14 @@ impl Front {
     }
 
     /// The pod's answer for the client. If they change to another protocol, as WebSockets do, what each says is copied.
-    fn back(
-        &self,
-        mut answer: Response<Passed>,
-        client: Option<hyper::upgrade::OnUpgrade>,
-    ) -> Answer {
+    fn back(&self, mut answer: Response<Passed>, client: Option<OnUpgrade>) -> Answer {
         if answer.status() != StatusCode::SWITCHING_PROTOCOLS {
             trim(answer.headers_mut());
             return answer.map(Either::Left);
         }
         if let Some(client) = client {
             let pod = hyper::upgrade::on(&mut answer);
-            self.parts.ctx.tasks.job(async move {
+            self.front.parts.ctx.tasks.job(async move {
                 let (Ok(client), Ok(pod)) = tokio::join!(client, pod) else { return };
                 let (mut client, mut pod) = (TokioIo::new(client), TokioIo::new(pod));
                 // Either side may go whenever it likes.

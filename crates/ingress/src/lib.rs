@@ -4,7 +4,6 @@
 //! Routes and certificates are replaced as a whole when something changes; requests under way go on as they are.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +30,7 @@ pub mod routes;
 
 use certificates::Certificates;
 pub use config::Config;
-use forward::Front;
+use forward::{Front, Visit};
 use routes::{Routes, World, is_ours};
 
 const RETRY_FIRST: Duration = Duration::from_millis(200);
@@ -151,12 +150,14 @@ async fn listen(
     tracing::info!(%address, secure = tls.is_some(), "Ingresses are served");
     for (core, listener) in cores.iter().zip(listeners) {
         let (front, secure) = (Arc::new(front.apart()), tls.is_some());
-        let service = tower::service_fn(move |request: Request<Incoming>| {
-            let front = front.clone();
-            // Boxed, or the connection would hand all of it on by copying.
-            Box::pin(async move { Ok::<_, Infallible>(front.answer(request, secure).await) })
-        });
-        let serving = daemon::serve::serve(listener, tls.clone(), service, ctx.clone());
+        let each = move |address: SocketAddr, _| {
+            let visit = Arc::new(Visit::new(front, address.ip(), secure));
+            hyper::service::service_fn(move |request: Request<Incoming>| {
+                // Boxed, or the connection would hand all of it on by copying.
+                Box::pin(visit.clone().answer(request))
+            })
+        };
+        let serving = daemon::serve::serve_each(listener, tls.clone(), each, ctx.clone());
         let _there = core.enter();
         ctx.tasks.part("Ingresses of one core", serving);
     }

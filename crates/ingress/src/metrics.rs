@@ -24,7 +24,17 @@ impl Metrics {
         metrics
     }
 
-    pub(crate) fn answered(&self, ingress: &str, status: u16) {
-        self.requests.get_or_create(&Labels { ingress: ingress.to_owned(), status }).inc();
+    pub(crate) fn answered(&self, ingress: &str, status: u16, last: &mut Last) {
+        last.0.take_if(|(labels, _)| labels.status != status || labels.ingress != ingress);
+        let (_, counter) = last.0.get_or_insert_with(|| {
+            let labels = Labels { ingress: ingress.to_owned(), status };
+            let counter = self.requests.get_or_create_owned(&labels);
+            (labels, counter)
+        });
+        counter.inc();
     }
 }
+
+/// The counter that a connection needed last, and most likely needs again.
+#[derive(Debug, Default)]
+pub(crate) struct Last(Option<(Labels, Counter)>);

@@ -1,6 +1,6 @@
 //! Connections to pods, kept for the next request. Each core has its own.
 //!
-//! For HTTP/1.1 they are a list by address: hyper's own pool goes by URLs, and costs a proxy a fifth of its time.
+//! They are kept by address: hyper's own pool goes by URLs, and costs a proxy a fifth of its time.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -17,8 +17,7 @@ use http::{Request, Response, Uri, Version, header};
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{self, SendRequest};
-use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector;
+use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
@@ -31,6 +30,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Connections that wait for a request, the last used last; each with whether it was used since the last sweep.
 type Idle = Arc<Mutex<BTreeMap<SocketAddr, Vec<(SendRequest<Lent>, bool)>>>>;
+/// The same for HTTP/2, where one serves all requests.
+type Shared = Arc<Mutex<BTreeMap<SocketAddr, (http2::SendRequest<Lent>, bool)>>>;
 
 /// Why a pod has not answered.
 #[derive(Debug)]
@@ -44,19 +45,15 @@ pub(crate) enum Failure {
 /// The connections of one core.
 pub(crate) struct Pods {
     idle: Idle,
-    http2: Client<HttpConnector, Lent>,
+    shared: Shared,
     ctx: Context,
 }
 
 impl Pods {
     pub(crate) fn new(ctx: &Context) -> Self {
-        let mut connector = HttpConnector::new();
-        connector.set_connect_timeout(Some(CONNECT_TIMEOUT));
-        connector.set_nodelay(true);
-        let http2 = Client::builder(TokioExecutor::new()).http2_only(true).build(connector);
-        let idle = Idle::default();
-        ctx.tasks.endless("idle connections", sweep(idle.clone()));
-        Self { idle, http2, ctx: ctx.clone() }
+        let (idle, shared) = (Idle::default(), Shared::default());
+        ctx.tasks.endless("idle connections", sweep(idle.clone(), shared.clone()));
+        Self { idle, shared, ctx: ctx.clone() }
     }
 
     /// Sends a request over HTTP/1.1; returns with the head of the answer.
@@ -94,15 +91,40 @@ impl Pods {
         body: &Lent,
     ) -> Result<Response<Passed>, Failure> {
         let path = head.uri.path_and_query().map_or("/", |path| path.as_str());
-        let uri = Uri::try_from(format!("http://{pod}{path}"));
+        let host = head.headers.get(header::HOST).map(http::HeaderValue::as_bytes);
+        let uri = Uri::builder()
+            .scheme("http")
+            .authority(host.unwrap_or_default())
+            .path_and_query(path)
+            .build();
         let mut request = request(head, uri.map_err(|error| Failure::Broken(error.into()))?, body);
         *request.version_mut() = Version::HTTP_2;
         request.headers_mut().remove(header::HOST);
-        match self.http2.request(request).await {
-            Ok(answer) => Ok(answer.map(|body| Passed { body, back: None })),
-            Err(error) if error.is_connect() => Err(Failure::Unreached(error.into())),
-            Err(error) => Err(Failure::Broken(error.into())),
+        // That a pod has asked for a new connection (GOAWAY) shows only with the next request.
+        for _ in 0..2 {
+            let mut sender = self.share(pod).await.map_err(Failure::Unreached)?;
+            request = match sender.try_send_request(request).await {
+                Ok(answer) => return Ok(answer.map(|body| Passed { body, back: None })),
+                Err(mut error) => error
+                    .take_message()
+                    .ok_or_else(|| Failure::Broken(error.into_error().into()))?,
+            };
+            self.shared.lock().remove(&pod);
         }
+        Err(Failure::Unreached("it closes each connection".into()))
+    }
+
+    async fn share(&self, pod: SocketAddr) -> Result<http2::SendRequest<Lent>, BoxError> {
+        if let Some((sender, used)) = self.shared.lock().get_mut(&pod)
+            && !sender.is_closed()
+        {
+            *used = true;
+            return Ok(sender.clone());
+        }
+        let (sender, connection) = http2::handshake(TokioExecutor::new(), dial(pod).await?).await?;
+        self.ctx.tasks.job(connection);
+        self.shared.lock().insert(pod, (sender.clone(), true));
+        Ok(sender)
     }
 
     fn kept(&self, pod: SocketAddr) -> Option<SendRequest<Lent>> {
@@ -113,13 +135,19 @@ impl Pods {
     }
 
     async fn connect(&self, pod: SocketAddr) -> Result<SendRequest<Lent>, BoxError> {
-        let stream = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(pod)).await??;
-        stream.set_nodelay(true)?;
-        let (sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+        // Most requests are a head alone, for which `send` is cheaper than `writev`.
+        let (sender, connection) =
+            http1::Builder::new().writev(false).handshake(dial(pod).await?).await?;
         // Its errors reach whoever asks.
         self.ctx.tasks.job(connection.with_upgrades());
         Ok(sender)
     }
+}
+
+async fn dial(pod: SocketAddr) -> Result<TokioIo<TcpStream>, BoxError> {
+    let stream = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(pod)).await??;
+    stream.set_nodelay(true)?;
+    Ok(TokioIo::new(stream))
 }
 
 fn request(head: &Parts, uri: Uri, body: &Lent) -> Request<Lent> {
@@ -131,9 +159,10 @@ fn request(head: &Parts, uri: Uri, body: &Lent) -> Request<Lent> {
 }
 
 /// Closes connections that nobody uses, also those to pods that are gone.
-async fn sweep(idle: Idle) {
+async fn sweep(idle: Idle, shared: Shared) {
     loop {
         tokio::time::sleep(IDLE_TIMEOUT).await;
+        shared.lock().retain(|_, (_, used)| std::mem::take(used));
         idle.lock().retain(|_, kept| {
             kept.retain_mut(|(_, used)| std::mem::take(used));
             !kept.is_empty()
@@ -180,11 +209,11 @@ impl Body for Passed {
 
 /// A request's body, which can be lent again while nothing of it was read.
 #[derive(Debug, Clone)]
-pub(crate) struct Lent(Arc<Mutex<Incoming>>);
+pub(crate) struct Lent(Option<Arc<Mutex<Incoming>>>);
 
 impl From<Incoming> for Lent {
     fn from(body: Incoming) -> Self {
-        Self(Arc::new(Mutex::new(body)))
+        Self((!body.is_end_stream()).then(|| Arc::new(Mutex::new(body))))
     }
 }
 
@@ -196,14 +225,14 @@ impl Body for Lent {
         self: Pin<&mut Self>,
         cx: &mut TaskContext<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
-        Pin::new(&mut *self.0.lock()).poll_frame(cx)
+        self.0.as_ref().map_or(Poll::Ready(None), |body| Pin::new(&mut *body.lock()).poll_frame(cx))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.0.lock().is_end_stream()
+        self.0.as_ref().is_none_or(|body| body.lock().is_end_stream())
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.0.lock().size_hint()
+        self.0.as_ref().map_or(SizeHint::with_exact(0), |body| body.lock().size_hint())
     }
 }

@@ -173,10 +173,11 @@ impl Routes {
     /// Who answers for `path` of `host`.
     #[must_use]
     pub fn find(&self, host: &str, path: &str) -> Option<&Arc<Backend>> {
-        let host = host.to_lowercase();
+        let lower = host.bytes().any(|b| b.is_ascii_uppercase()).then(|| host.to_lowercase());
+        let host = lower.as_deref().unwrap_or(host);
         let of = |host: &str| self.hosts.get(host)?.iter().find(|known| known.matches(path));
         let wildcard = || of(&format!("*.{}", host.split_once('.')?.1));
-        let found = of(&host).or_else(wildcard).or_else(|| of(""));
+        let found = of(host).or_else(wildcard).or_else(|| of(""));
         found.map(|path| &path.backend).or(self.default.as_ref())
     }
 }

@@ -56,7 +56,11 @@ fn serve(mut stream: &TcpStream) {
             return;
         }
         let text = format!("{head}{}", String::from_utf8_lossy(&body));
-        let answer = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{text}", text.len());
+        let port = stream.local_addr().unwrap().port();
+        let answer = format!(
+            "HTTP/1.1 200 OK\r\nx-pod: {port}\r\ncontent-length: {}\r\n\r\n{text}",
+            text.len()
+        );
         stream.write_all(answer.as_bytes()).unwrap();
     }
 }
@@ -257,4 +261,83 @@ fn cookies_are_joined_and_no_way_leads_around_the_rules() {
         assert!(answer.contains("cookie: a=1; b=2") && !answer.contains("h2c"), "{answer}");
         assert!(get("/open/%2E./closed").starts_with("HTTP/1.1 400"));
     });
+}
+
+#[test]
+fn a_pod_that_takes_too_long_is_given_up() {
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = silent.local_addr().unwrap().port();
+    with(&cluster(&[port], json!({"ironclad.io/timeout-seconds": "1"})), |http, _| {
+        let answer = ask(
+            TcpStream::connect(http).unwrap(),
+            "GET / HTTP/1.1\nhost: plain.example\n\n",
+            "\r\n",
+        );
+        assert!(answer.starts_with("HTTP/1.1 504"), "{answer}");
+    });
+}
+
+#[test]
+fn no_request_fails_while_the_routes_change() {
+    let pods = [pod(), pod()];
+    let api = cluster(&pods[..1], json!({}));
+    let name = format!("web-{}", pods[0]);
+    let mut slice = api.get("discovery.k8s.io", "endpointslices", "ns", &name).unwrap();
+    with(&api.clone(), move |http, _| {
+        let client = TcpStream::connect(http).unwrap();
+        for port in pods.iter().cycle().take(20) {
+            slice["ports"][0]["port"] = json!(port);
+            api.put("discovery.k8s.io", "endpointslices", slice.clone());
+            let reaches_it = |_| {
+                let answer = ask(
+                    &client,
+                    "POST / HTTP/1.1\nhost: plain.example\ncontent-length: 1\n\n!",
+                    "\r\n",
+                );
+                assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+                ask(&client, "", "!").contains(&format!("x-pod: {port}\r"))
+            };
+            assert!((0..100_000).any(reaches_it), "the change has no effect");
+        }
+    });
+}
+
+#[test]
+fn grpc_passes_with_its_authority_streams_and_trailers() {
+    use tonic_health::ServingStatus::{NotServing, Serving};
+    use tonic_health::pb::HealthCheckRequest;
+    use tonic_health::pb::health_client::HealthClient;
+
+    let pod = free();
+    let api = cluster(&[pod.port()], json!({}));
+    let spec = json!({"ports": [{"name": "http", "port": 80, "appProtocol": "kubernetes.io/h2c"}]});
+    api.put("", "services", json!({"metadata": {"namespace": "ns", "name": "web"}, "spec": spec}));
+    let calls = async move |http| {
+        let (reporter, health) = tonic_health::server::health_reporter();
+        let service = tower::ServiceExt::map_request(
+            health,
+            |request: http::Request<hyper::body::Incoming>| {
+                assert_eq!(request.uri().host(), Some("plain.example"));
+                request
+            },
+        );
+        let listener = tokio::net::TcpListener::bind(pod).await.unwrap();
+        tokio::spawn(daemon::serve::serve(
+            listener,
+            None,
+            service,
+            daemon::Context::new(CancellationToken::new()),
+        ));
+        let edge = tonic::transport::Endpoint::new(format!("http://{http}")).unwrap();
+        let mut client =
+            HealthClient::new(edge.origin("http://plain.example".parse().unwrap()).connect_lazy());
+        let of = |service: &str| HealthCheckRequest { service: service.into() };
+        assert_eq!(client.check(of("")).await.unwrap().metadata().get("grpc-status").unwrap(), "0");
+        assert_eq!(client.check(of("other")).await.unwrap_err().code(), tonic::Code::NotFound);
+        let mut news = client.watch(of("")).await.unwrap().into_inner();
+        assert_eq!(news.message().await.unwrap().unwrap().status(), Serving.into());
+        reporter.set_service_status("", NotServing).await;
+        assert_eq!(news.message().await.unwrap().unwrap().status(), NotServing.into());
+    };
+    with(&api, move |http, _| tokio::runtime::Handle::current().block_on(calls(http)));
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use client::Cache;
+use client::Key;
 use daemon::{Backoff, Context};
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::{Node, Pod};
@@ -23,48 +23,67 @@ use crate::worker::{Inbox, Shared, Worker};
 const RELIST: Duration = Duration::from_secs(60);
 /// After the event stream has begun, what happened before it is looked for this much later.
 const RELIST_FIRST: Duration = Duration::from_millis(500);
+/// How long static pods wait to hear of Services, which their variables tell of.
+const SERVER_WAIT: Duration = Duration::from_secs(3);
 const RETRY_FIRST: Duration = Duration::from_millis(100);
 const RETRY_MOST: Duration = Duration::from_secs(10);
 
 /// The workers of a node.
 pub(crate) struct Agent {
     shared: Arc<Shared>,
+    /// There may be something to deliver.
+    changed: Arc<Notify>,
 }
 
 impl Agent {
-    /// Starts the agent as parts of `ctx`. Nothing is done to any pod before the API server has
-    /// told of all of them once.
+    /// Starts the agent as parts of `ctx`. Nothing is done to any pod but the static ones before the API
+    /// server has told of all of them once.
     pub(crate) fn start(shared: Arc<Shared>, data_dir: &Path, ctx: &Context) {
-        let agent = Arc::new(Self { shared });
-        let changed = Arc::new(Notify::new());
-        let notify = changed.clone();
-        agent.shared.cache.on_change::<Pod>(move |_| notify.notify_one());
-        let (own, woken) = (agent.clone(), changed.clone());
-        ctx.tasks.endless("pods", async move { own.follow_pods(&woken).await });
+        let agent = Arc::new(Self { shared, changed: Arc::default() });
+        let (own, changed) = (agent.clone(), agent.changed.clone());
+        agent.shared.cache.on_change::<Pod>(move |_| changed.notify_one());
+        ctx.tasks.endless("pods", async move { own.follow_pods().await });
         if agent.shared.statics.is_wanted() {
             let own = agent.clone();
-            ctx.tasks.endless("static pods", async move { own.keep_mirrors(&changed).await });
+            ctx.tasks.endless("static pods", async move { own.keep_mirrors().await });
         }
         let (own, dir) = (agent.clone(), data_dir.to_owned());
         ctx.tasks.endless("eviction", async move { own.evict(&dir).await });
         ctx.tasks.endless("runtime events", async move { agent.follow_runtime().await });
     }
 
-    async fn follow_pods(self: &Arc<Self>, changed: &Notify) {
-        self.shared.cache.synced().await;
+    async fn follow_pods(self: &Arc<Self>) {
+        let mut synced =
+            tokio::time::timeout(SERVER_WAIT, self.shared.cache.synced()).await.is_ok();
         self.look_through().await;
         loop {
-            self.deliver(&self.shared.cache);
-            changed.notified().await;
+            self.deliver(if synced { self.shared.cache.list() } else { Vec::new() });
+            tokio::select! {
+                () = self.changed.notified() => {}
+                () = self.shared.cache.synced(), if !synced => {
+                    synced = true;
+                    self.look_through().await;
+                }
+            }
         }
     }
 
     /// Hands every pod to its worker, and tells workers of pods that are gone.
-    fn deliver(self: &Arc<Self>, cache: &Cache) {
+    fn deliver(self: &Arc<Self>, served: Vec<Arc<Pod>>) {
         let (mirrors, mut pods): (Vec<_>, Vec<_>) =
-            cache.list::<Pod>().into_iter().partition(|pod| is_mirror(pod));
+            served.into_iter().partition(|pod| is_mirror(pod));
         for (pod, mirror) in self.shared.statics.pods(&mirrors) {
+            // The one before it of this name may still have its ports and files.
+            let key = Key::of(&pod.metadata);
+            let is_before = |(of, inbox): (&String, &Arc<Inbox>)| {
+                inbox.static_key.get() == Some(&key)
+                    && (of != uid(&pod) || inbox.ending.is_cancelled())
+            };
+            if self.shared.inboxes.lock().iter().any(is_before) {
+                continue;
+            }
             let inbox = self.inbox(uid(&pod));
+            inbox.static_key.get_or_init(|| key);
             let of = |mirror: &Option<Arc<Pod>>| mirror.as_ref().map(|m| uid(m).to_owned());
             let old = std::mem::replace(&mut *inbox.mirror.lock(), mirror.clone());
             if of(&old) != of(&mirror) {
@@ -119,17 +138,17 @@ impl Agent {
             own.wake.notified().await;
             worker.run().await;
             agent.shared.inboxes.lock().remove(&uid);
+            agent.changed.notify_one();
         });
         inbox
     }
 
     /// Follows the files of static pods, and has the API server show them.
-    async fn keep_mirrors(&self, changed: &Notify) {
+    async fn keep_mirrors(&self) {
         let shared = &self.shared;
-        shared.cache.synced().await;
         loop {
             if shared.statics.read() {
-                changed.notify_one();
+                self.changed.notify_one();
             }
             let node = shared.cache.get::<Node>("", &shared.node.name);
             let there = shared.cache.list::<Pod>();
@@ -155,7 +174,6 @@ impl Agent {
     }
 
     async fn follow_runtime(self: &Arc<Self>) {
-        self.shared.cache.synced().await;
         let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MOST);
         loop {
             let mut events = self.shared.runtime.events();
@@ -217,6 +235,9 @@ impl Agent {
             owners.extend(pod.sandboxes.iter().map(|s| (s.id.clone(), uid.clone())));
         }
         *self.shared.owners.lock() = owners;
+        if !self.shared.cache.is_synced() {
+            return;
+        }
         // A pod whose removal was cut short may have nothing left but files and cgroups.
         let mut uids = self.shared.volumes.all();
         uids.extend(pods.into_keys());

@@ -7,6 +7,7 @@
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use futures::{SinkExt, StreamExt, TryStreamExt as _};
+use k8s_openapi::api::core::v1::Container;
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio_tungstenite::WebSocketStream;
@@ -22,7 +23,10 @@ use wire::apiserver::exec_output::Output;
 use crate::idle::Messages;
 use crate::runtime::Runtime;
 
-const PROTOCOL: &str = "v4.channel.k8s.io";
+const V4: &str = "v4.channel.k8s.io";
+/// With this one a stream can be ended alone.
+const V5: &str = "v5.channel.k8s.io";
+const CLOSE: u8 = 255;
 const STDIN: u8 = 0;
 const STDOUT: u8 = 1;
 const STDERR: u8 = 2;
@@ -38,18 +42,36 @@ pub(crate) struct Attached {
     input: Option<Socket>,
     /// Whether the end of the input is the container's as well. Otherwise it is the session's.
     ends_input: bool,
+    /// For a command, whose one session has all streams: whether it speaks [`V5`].
+    command: Option<bool>,
 }
 
 impl Attached {
     /// Attaches to a container; to its input where that is wanted and there is one.
-    pub(crate) async fn start(runtime: &Runtime, id: &str, stdin: bool) -> anyhow::Result<Self> {
-        let (has_input, tty, once) = runtime.terminal(id).await?;
-        let output = connect(&runtime.attach(id, tty, true).await?).await?;
+    pub(crate) async fn start(
+        runtime: &Runtime,
+        id: &str,
+        spec: &Container,
+        stdin: bool,
+    ) -> anyhow::Result<Self> {
+        let [has_input, tty, once] =
+            [spec.stdin, spec.tty, spec.stdin_once].map(|it| it == Some(true));
+        let (output, _) = connect(&runtime.attach(id, tty, true).await?).await?;
         let input = match stdin && has_input {
-            true => Some(connect(&runtime.attach(id, tty, false).await?).await?),
+            true => Some(connect(&runtime.attach(id, tty, false).await?).await?.0),
             false => None,
         };
-        Ok(Self { output, input, ends_input: once && !tty })
+        Ok(Self { output, input, ends_input: once && !tty, command: None })
+    }
+
+    /// Runs a command, with a runtime that is not containerd.
+    pub(crate) async fn exec(
+        runtime: &Runtime,
+        id: &str,
+        start: &pb::exec_input::Start,
+    ) -> anyhow::Result<Self> {
+        let (output, is_v5) = connect(&runtime.exec(id, start).await?).await?;
+        Ok(Self { output, input: None, ends_input: true, command: Some(is_v5) })
     }
 
     /// The next piece of output; none at the end.
@@ -66,7 +88,10 @@ impl Attached {
                 Some(_) if data.len() == 1 => {}
                 Some(&STDOUT) => return Ok(Some(Output::Stdout(data.slice(1..)))),
                 Some(&STDERR) => return Ok(Some(Output::Stderr(data.slice(1..)))),
-                Some(&ERROR) => return end(&data[1..]).map(|()| None),
+                Some(&ERROR) => {
+                    return end(&data[1..])
+                        .map(|code| self.command.map(|_| Output::ExitCode(code)));
+                }
                 _ => {}
             }
         }
@@ -75,6 +100,10 @@ impl Attached {
     /// Passes input on; false when the session is over with it.
     pub(crate) async fn pass(&mut self, input: Input) -> anyhow::Result<bool> {
         let (socket, channel, data) = match input {
+            Input::Stdin(data) if self.command.is_some() => (Some(&mut self.output), STDIN, data),
+            Input::StdinClosed(_) if self.command == Some(true) => {
+                (Some(&mut self.output), CLOSE, Bytes::from_static(&[STDIN]))
+            }
             Input::Stdin(data) => (self.input.as_mut(), STDIN, data),
             Input::Resize(size) => {
                 let text = format!("{{\"Width\":{},\"Height\":{}}}", size.width, size.height);
@@ -118,7 +147,8 @@ pub(crate) async fn relay(
             },
             output = attached.next() => match output {
                 Ok(Some(output)) => {
-                    if send.send(Ok(pb::ExecOutput { output: Some(output) })).await.is_err() {
+                    let last = matches!(output, Output::ExitCode(_));
+                    if send.send(Ok(pb::ExecOutput { output: Some(output) })).await.is_err() || last {
                         return;
                     }
                 }
@@ -132,23 +162,33 @@ pub(crate) async fn relay(
     }
 }
 
-/// What the Status that ends a session says.
-fn end(status: &[u8]) -> anyhow::Result<()> {
+/// The exit code in the Status that ends a session.
+fn end(status: &[u8]) -> anyhow::Result<i32> {
     let status: serde_json::Value = serde_json::from_slice(status).context("end of a session")?;
     let message = status["message"].as_str().unwrap_or_default();
+    if status["reason"] == "NonZeroExitCode" {
+        return status["details"]["causes"][0]["message"]
+            .as_str()
+            .unwrap_or_default()
+            .parse()
+            .context("exit code");
+    }
     ensure!(status["status"] != "Failure", "{message}");
-    Ok(())
+    Ok(0)
 }
 
-async fn connect(url: &str) -> anyhow::Result<Socket> {
+/// A session, and whether it speaks [`V5`].
+async fn connect(url: &str) -> anyhow::Result<(Socket, bool)> {
     let address = url.strip_prefix("http://").and_then(|rest| rest.split('/').next());
     let address = address.with_context(|| format!("the runtime's streams are at {url:?}"))?;
     let stream = TcpStream::connect(address).await.context("connect to the runtime's streams")?;
     stream.set_nodelay(true)?;
     let mut request = url.replacen("http://", "ws://", 1).into_client_request()?;
-    request.headers_mut().insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(PROTOCOL));
-    let (socket, _) = tokio_tungstenite::client_async(request, stream)
+    request
+        .headers_mut()
+        .insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::try_from(format!("{V5},{V4}"))?);
+    let (socket, answer) = tokio_tungstenite::client_async(request, stream)
         .await
         .context("open the runtime's stream")?;
-    Ok(socket)
+    Ok((socket, answer.headers().get(SEC_WEBSOCKET_PROTOCOL).is_some_and(|chosen| chosen == V5)))
 }

@@ -146,6 +146,19 @@ pub fn processes(path: &str) -> io::Result<Vec<i32>> {
     Ok(found)
 }
 
+/// Bytes that a group may still take, with what the kernel can take back of it; none without a limit.
+#[must_use]
+pub fn memory_left(path: &str) -> Option<i64> {
+    let (below, limit, used, idle) = match is_v2() {
+        true => ("", "max", "current", "inactive_file "),
+        false => ("memory", "limit_in_bytes", "usage_in_bytes", "total_inactive_file "),
+    };
+    let read = |name| std::fs::read_to_string(format!("{MOUNT}/{below}/{path}/memory.{name}")).ok();
+    let number = |text: &str| text.trim().parse::<i64>().ok();
+    let idle = read("stat")?.lines().find_map(|line| number(line.strip_prefix(idle)?))?;
+    Some((number(&read(limit)?)? - number(&read(used)?)?).saturating_add(idle))
+}
+
 /// The directories of the cgroup at `path`, one in each hierarchy that has it.
 fn places(path: &str) -> io::Result<Vec<PathBuf>> {
     let path = path.trim_start_matches('/');

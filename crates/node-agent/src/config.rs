@@ -115,7 +115,7 @@ pub struct Config {
     pub streaming_connection_idle_timeout_s: u32,
     /// Everything of ours is below here.
     pub data_dir: PathBuf,
-    /// Where logs of pods go; empty for `pods` in `data_dir`.
+    /// Where logs of pods go; empty for `/var/log/pods` with the usual `data_dir` and a containerd of our own, else `logs` in `data_dir`.
     pub log_dir: String,
     /// Cgroup of all pods.
     pub cgroup_root: String,
@@ -123,9 +123,11 @@ pub struct Config {
     pub containerd_address: String,
     /// The containerd program, for one of our own.
     pub containerd_program: String,
+    /// Who configures the network of pods: `ironclad`, or `external` for another CNI, which is read from `/etc/cni/net.d`.
+    pub cni: crate::cni::Cni,
     /// Where the CNI plugins are.
     pub cni_bin_dir: PathBuf,
-    /// Where the CNI configuration goes; empty for our own containerd's.
+    /// Where the CNI configuration is; empty for the usual place.
     pub cni_conf_dir: String,
     /// Directory of the static programs `ironclad-pause` and `ironclad-demo`; empty for that of
     /// our own program.
@@ -181,6 +183,7 @@ impl Default for Config {
             cgroup_root: "kubepods".into(),
             containerd_address: String::new(),
             containerd_program: "containerd".into(),
+            cni: crate::cni::Cni::default(),
             cni_bin_dir: "/usr/lib/cni".into(),
             cni_conf_dir: String::new(),
             images_dir: String::new(),
@@ -335,10 +338,13 @@ impl Config {
     /// The directory of pod logs.
     #[must_use]
     pub fn logs(&self) -> String {
-        if self.log_dir.is_empty() {
-            self.data_dir.join("logs").display().to_string()
-        } else {
-            self.log_dir.clone()
+        let is_alone =
+            self.data_dir == Self::default().data_dir && self.containerd_address.is_empty();
+        match self.log_dir.as_str() {
+            // Containers of an older agent still write to the other place.
+            "" if is_alone && !self.data_dir.join("logs").exists() => "/var/log/pods".to_owned(),
+            "" => self.data_dir.join("logs").display().to_string(),
+            given => given.to_owned(),
         }
     }
 

@@ -42,6 +42,8 @@ pub struct Containerd {
     pub dir: PathBuf,
     /// Where the CNI plugins are.
     pub cni_bin_dir: PathBuf,
+    /// Where their configuration is read from.
+    pub cni_dir: PathBuf,
     /// The `containerd` program.
     pub program: String,
     /// The program or the shim behind each handler of RuntimeClasses.
@@ -56,19 +58,20 @@ impl Containerd {
     pub fn new(dir: &Path, program: &str, cni_bin_dir: &Path) -> Self {
         let (dir, cni_bin_dir) = (dir.to_owned(), cni_bin_dir.to_owned());
         let handlers = ["runc", "crun"].map(|name| (name.to_owned(), name.to_owned())).into();
-        Self { dir, cni_bin_dir, program: program.to_owned(), handlers, registries_dir: None }
+        Self {
+            cni_dir: dir.join("cni/net.d"),
+            dir,
+            cni_bin_dir,
+            program: program.to_owned(),
+            handlers,
+            registries_dir: None,
+        }
     }
 
     /// Its socket.
     #[must_use]
     pub fn socket(&self) -> PathBuf {
         self.dir.join("containerd.sock")
-    }
-
-    /// Where its CNI configuration is read from.
-    #[must_use]
-    pub fn cni_dir(&self) -> PathBuf {
-        self.dir.join("cni/net.d")
     }
 
     /// Where the CNI plugins keep what they handed out.
@@ -128,7 +131,7 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
             ttrpc = path(self.dir.join("containerd.sock.ttrpc")),
             pause = images::PAUSE_IMAGE,
             bin = path(self.cni_bin_dir.clone()),
-            conf = path(self.cni_dir()),
+            conf = path(self.cni_dir.clone()),
         );
         for (name, runtime) in &self.handlers {
             let table =
@@ -162,7 +165,7 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
         if let Some(pid) = self.pid() {
             reap(pid);
         }
-        for dir in [self.dir.clone(), self.cni_dir(), self.cni_state_dir()] {
+        for dir in [self.dir.clone(), self.cni_dir.clone(), self.cni_state_dir()] {
             std::fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
         }
         let given = self.given(Duration::ZERO);

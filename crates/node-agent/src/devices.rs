@@ -26,6 +26,8 @@ use crate::pod::spec::{ContainerWish, Device, Mount};
 use crate::pod::topology::{self, Own};
 
 const SOCKET: &str = "kubelet.sock";
+/// Names the resources that had a plugin: after a restart there are none of these until it is back.
+const KNOWN: &str = "resources";
 const VERSION: &str = "v1beta1";
 const HEALTHY: &str = "Healthy";
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -55,7 +57,9 @@ impl Devices {
     /// Devices of the plugins that register in `dir`.
     #[must_use]
     pub fn new(dir: PathBuf) -> Self {
-        Self { dir, ..Self::default() }
+        let known = std::fs::read_to_string(dir.join(KNOWN)).unwrap_or_default();
+        let plugins = known.lines().map(|resource| (resource.to_owned(), Plugin::default()));
+        Self { plugins: Mutex::new(plugins.collect()), dir, ..Self::default() }
     }
 
     /// Takes registrations until shutdown.
@@ -282,6 +286,11 @@ impl Registration for Door {
         let socket = self.devices.dir.join(&asked.endpoint);
         let turn = {
             let mut plugins = self.devices.plugins.lock();
+            if !plugins.contains_key(&resource) {
+                let all: String =
+                    plugins.keys().chain([&resource]).map(|name| name.clone() + "\n").collect();
+                std::fs::write(self.devices.dir.join(KNOWN), all)?;
+            }
             let plugin = plugins.entry(resource.clone()).or_default();
             plugin.turn += 1;
             plugin.socket.clone_from(&socket);

@@ -1,14 +1,14 @@
 //! Images without a registry: packs static binaries as OCI archives and imports archives into
 //! containerd.
 //!
-//! Packing is pure. Importing writes the blobs under a lease, so that nothing collects them before
+//! Importing writes the blobs under a lease, so that nothing collects them before
 //! the image that needs them exists; unpacking is left to the first container that uses the image.
 
 mod serve;
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
-use std::io::{Seek, SeekFrom};
+use std::io::{Read, Seek, SeekFrom};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -18,6 +18,7 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, bail, ensure};
 use containerd_client::services::v1 as pb;
 use containerd_client::types::Descriptor;
+use nix::sys::memfd::{MFdFlags, memfd_create};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tonic::transport::Channel;
@@ -30,7 +31,8 @@ pub const NAMESPACE: &str = "k8s.io";
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How the names of our leases begin.
 const LEASES: &str = "ironclad-";
-const CHUNK_BYTES: usize = 1 << 20;
+/// Small: the allocator keeps what was once needed.
+const CHUNK_BYTES: usize = 64 << 10;
 const METADATA_BYTES_MAX: u64 = 4 << 20;
 const MANIFEST_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
 const INDEX_TYPE: &str = "application/vnd.oci.image.index.v1+json";
@@ -72,6 +74,11 @@ pub enum Blob {
 }
 
 impl Blob {
+    fn whole(file: File) -> std::io::Result<Self> {
+        let bytes = file.metadata()?.len();
+        Ok(Self::Part(Arc::new(file), 0..bytes))
+    }
+
     fn len(&self) -> u64 {
         match self {
             Self::Memory(bytes) => bytes.len() as u64,
@@ -80,7 +87,10 @@ impl Blob {
     }
 
     /// At most `max` bytes from `offset` on.
-    fn piece(&self, offset: u64, max: usize) -> std::io::Result<Vec<u8>> {
+    ///
+    /// # Errors
+    /// When its file cannot be read.
+    pub fn piece(&self, offset: u64, max: usize) -> std::io::Result<Vec<u8>> {
         let left = usize::try_from(self.len().saturating_sub(offset)).unwrap_or(usize::MAX);
         let mut piece = vec![0; left.min(max)];
         match self {
@@ -93,9 +103,14 @@ impl Blob {
         Ok(piece)
     }
 
-    /// All of a blob that is metadata; empty for one that is too large for that.
+    /// All of a blob that is metadata; empty for one that is no JSON, or too large.
     fn metadata(&self) -> std::io::Result<Vec<u8>> {
-        if self.len() > METADATA_BYTES_MAX { Ok(Vec::new()) } else { self.piece(0, usize::MAX) }
+        let json = matches!(self.piece(0, 64)?.trim_ascii_start(), [b'{' | b'[', ..]);
+        if !json || self.len() > METADATA_BYTES_MAX {
+            Ok(Vec::new())
+        } else {
+            self.piece(0, usize::MAX)
+        }
     }
 
     fn digest(&self) -> std::io::Result<String> {
@@ -123,16 +138,18 @@ fn digest_text(hash: &[u8]) -> String {
 ///
 /// # Errors
 /// When the program is not a static ELF binary of this machine's kind.
-pub fn pack(name: &str, program: &[u8], entrypoint: &str) -> anyhow::Result<Archive> {
-    ensure!(program.starts_with(b"\x7fELF"), "{name}: not an ELF binary");
-    ensure!(!needs_loader(program), "{name}: not static; build it with target-feature=+crt-static");
-    let layer = layer(entrypoint, program).context("pack layer")?;
+pub fn pack(name: &str, program: &Path, entrypoint: &str) -> anyhow::Result<Archive> {
+    let program = File::open(program).with_context(|| format!("read {}", program.display()))?;
+    let head = Blob::whole(program.try_clone()?)?.piece(0, CHUNK_BYTES)?;
+    ensure!(head.starts_with(b"\x7fELF"), "{name}: not an ELF binary");
+    ensure!(!needs_loader(&head), "{name}: not static; build it with target-feature=+crt-static");
+    let layer = layer(entrypoint, &program).context("pack layer")?;
     let architecture = match std::env::consts::ARCH {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
         other => other,
     };
-    let layer_digest = digest_text(&Sha256::digest(&layer));
+    let layer_digest = layer.digest()?;
     let config = json!({
         "architecture": architecture,
         "os": "linux",
@@ -147,8 +164,8 @@ pub fn pack(name: &str, program: &[u8], entrypoint: &str) -> anyhow::Result<Arch
     });
     let mut archive = Archive::default();
     let config = archive.add(config.to_string().into_bytes());
-    let layer = archive.add(layer);
-    let manifest = manifest(&archive, &config, &[(layer, LAYER_TYPE)]);
+    archive.blobs.insert(layer_digest.clone(), layer);
+    let manifest = manifest(&archive, &config, &[(layer_digest, LAYER_TYPE)]);
     let digest = archive.add(manifest.to_string().into_bytes());
     let root = Root { media_type: MANIFEST_TYPE.to_owned(), digest };
     archive.roots.push((full_name(name), root));
@@ -180,26 +197,27 @@ fn needs_loader(program: &[u8]) -> bool {
     (0..usize::from(count)).any(|i| u16_at(start.saturating_add(i * size)) == 3)
 }
 
-fn layer(entrypoint: &str, program: &[u8]) -> std::io::Result<Vec<u8>> {
-    let mut tar = tar::Builder::new(Vec::new());
-    let mut put = |path: &str, kind: tar::EntryType, mode: u32, body: &[u8]| {
+fn layer(entrypoint: &str, mut program: &File) -> std::io::Result<Blob> {
+    let mut tar = tar::Builder::new(File::from(memfd_create("layer", MFdFlags::MFD_CLOEXEC)?));
+    let mut put = |path: &str, kind: tar::EntryType, mode: u32, bytes: u64, body: &mut dyn Read| {
         let mut header = tar::Header::new_gnu();
         header.set_entry_type(kind);
         header.set_mode(mode);
-        header.set_size(body.len() as u64);
+        header.set_size(bytes);
         header.set_mtime(0);
         tar.append_data(&mut header, path, body)
     };
     for (folder, mode) in
         [("dev/", 0o755), ("etc/", 0o755), ("proc/", 0o755), ("sys/", 0o755), ("tmp/", 0o1777)]
     {
-        put(folder, tar::EntryType::Directory, mode, &[])?;
+        put(folder, tar::EntryType::Directory, mode, 0, &mut std::io::empty())?;
     }
-    let passwd = b"root:x:0:0:root:/:/sbin/nologin\nnobody:x:65534:65534:nobody:/:/sbin/nologin\n";
-    put("etc/passwd", tar::EntryType::Regular, 0o644, passwd)?;
-    put("etc/group", tar::EntryType::Regular, 0o644, b"root:x:0:\nnobody:x:65534:\n")?;
-    put(entrypoint, tar::EntryType::Regular, 0o755, program)?;
-    tar.into_inner()
+    let passwd = "root:x:0:0:root:/:/sbin/nologin\nnobody:x:65534:65534:nobody:/:/sbin/nologin\n";
+    for (path, text) in [("etc/passwd", passwd), ("etc/group", "root:x:0:\nnobody:x:65534:\n")] {
+        put(path, tar::EntryType::Regular, 0o644, text.len() as u64, &mut text.as_bytes())?;
+    }
+    put(entrypoint, tar::EntryType::Regular, 0o755, program.metadata()?.len(), &mut program)?;
+    Blob::whole(tar.into_inner()?)
 }
 
 /// What is said of a name that is none since it has capital letters where they may not be.
@@ -432,11 +450,9 @@ pub(crate) fn namespaced<T>(message: T, lease: Option<&str>) -> Request<T> {
 /// # Errors
 /// When the binary is missing or not static, or containerd refuses.
 pub async fn ensure_packed(channel: &Channel, name: &str, path: &Path) -> anyhow::Result<()> {
-    let program =
-        tokio::fs::read(path).await.with_context(|| format!("read {}", path.display()))?;
     let file = path.file_name().and_then(|name| name.to_str()).unwrap_or("program");
     let entrypoint = file.strip_prefix("ironclad-").unwrap_or(file);
-    let archive = pack(name, &program, entrypoint)?;
+    let archive = pack(name, path, entrypoint)?;
     for (name, root) in &archive.roots {
         if present(channel, name).await?.as_deref() != Some(&root.digest) {
             import(channel, &archive).await?;
@@ -592,6 +608,12 @@ async fn write_blob(
 mod tests {
     use super::*;
 
+    fn on_disk(program: &[u8]) -> tempfile::TempPath {
+        let path = tempfile::NamedTempFile::new().unwrap().into_temp_path();
+        std::fs::write(&path, program).unwrap();
+        path
+    }
+
     fn fake_program() -> Vec<u8> {
         let mut program = vec![0; 64];
         program[..4].copy_from_slice(b"\x7fELF");
@@ -600,7 +622,7 @@ mod tests {
 
     #[test]
     fn an_archive_survives_writing_and_reading() {
-        let packed = pack("ironclad/demo:1", &fake_program(), "demo").unwrap();
+        let packed = pack("ironclad/demo:1", &on_disk(&fake_program()), "demo").unwrap();
         let file = tempfile::tempfile().unwrap();
         packed.write(&file).unwrap();
         let read = Archive::open(file).unwrap();
@@ -664,7 +686,7 @@ mod tests {
         program[0x36] = 56;
         program[0x38] = 1;
         program[64] = 3;
-        let error = pack("x", &program, "x").unwrap_err();
+        let error = pack("x", &on_disk(&program), "x").unwrap_err();
         assert!(error.to_string().contains("not static"), "{error}");
     }
 }

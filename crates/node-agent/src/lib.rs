@@ -28,6 +28,7 @@ pub mod drivers;
 mod idle;
 mod image_gc;
 pub mod images;
+mod log_links;
 pub mod logs;
 pub mod machine;
 pub mod node;
@@ -60,7 +61,7 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use client::{Cache, Client, Recorder, Select};
-use daemon::tls::{PeerCertificates, ServerTls};
+use daemon::tls::{Peer, ServerTls};
 use daemon::{Channel, Context, Running};
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use parking_lot::Mutex;
@@ -72,13 +73,13 @@ use wire::apiserver::node_server::NodeServer;
 pub use config::Config;
 
 use crate::agent::Agent;
+use crate::cni::Cni;
 use crate::containerd::Containerd;
 use crate::machine::Machine;
 use crate::runtime::Runtime;
 use crate::serve::NodeService;
 use crate::worker::Shared;
 
-/// How often, and how long after one another, killed processes are looked for until they have ended.
 /// Users that may ask us for logs, exec and the like, beside the group `system:masters`.
 const CALLERS: &[&str] = &["kube-apiserver", "kube-apiserver-kubelet-client"];
 
@@ -118,10 +119,7 @@ async fn answer(
     let listener = daemon::serve::bind(address, true).await?;
     let (reporter, health) = tonic_health::server::health_reporter();
     reporter.set_serving::<NodeServer<NodeService>>().await;
-    let reflection = tonic_reflection::server::Builder::configure()
-        .register_encoded_file_descriptor_set(wire::DESCRIPTORS)
-        .build_v1()
-        .context("describe services")?;
+    let reflection = daemon::Reflection::new(wire::DESCRIPTORS);
     let calls = NodeServer::with_interceptor(service.clone(), only_callers);
     let images = ImagesServer::with_interceptor(service.images(), only_callers);
     let routes = tonic::service::Routes::new(calls).add_service(images);
@@ -144,9 +142,10 @@ async fn answer(
 /// Lets only the API server in.
 #[allow(clippy::result_large_err)] // the form of an interceptor
 fn only_callers(request: Request<()>) -> Result<Request<()>, Status> {
-    let certificates = request.extensions().get::<PeerCertificates>();
-    let user = certificates
-        .and_then(|certificates| certificates.0.first())
+    let user = request
+        .extensions()
+        .get()
+        .and_then(Peer::certificate)
         .and_then(|leaf| auth::identity::User::from_certificate(leaf));
     let may = user.is_some_and(|user| {
         CALLERS.contains(&user.name.as_str()) || user.in_group(auth::identity::MASTERS)
@@ -161,6 +160,13 @@ pub fn private_containerd(config: &Config) -> Containerd {
     let mut own = Containerd::new(&dir, &config.containerd_program, &config.cni_bin_dir);
     own.handlers.extend(config.runtime_handlers.clone());
     own.registries_dir = Some(config.registries_dir.clone()).filter(|dir| dir.is_dir());
+    match (config.cni_conf_dir.as_str(), config.cni) {
+        ("", Cni::Ironclad) => {}
+        ("", Cni::External) => {
+            (own.cni_dir, own.cni_bin_dir) = (cni::USUAL_DIR.into(), cni::USUAL_PLUGINS.into())
+        }
+        (given, _) => own.cni_dir = given.into(),
+    }
     own
 }
 
@@ -223,12 +229,12 @@ async fn cni_dir(config: &Config, runtime: &Runtime) -> anyhow::Result<PathBuf> 
         return Ok(PathBuf::from(&config.cni_conf_dir));
     }
     let (dir, _) = runtime.configured().await?;
-    Ok(PathBuf::from(if dir.is_empty() { "/etc/cni/net.d" } else { &dir }))
+    Ok(PathBuf::from(if dir.is_empty() { cni::USUAL_DIR } else { &dir }))
 }
 
-/// Removes the cgroups of our pods, and kills what is in them. Other clusters of this machine may have pods below the same root.
+/// Removes logs and cgroups of our pods, and kills what is in these. Other clusters of this machine may have pods below the same root.
 async fn end_pods(config: &Config) -> anyhow::Result<()> {
-    let pods = match std::fs::read_dir(config.data_dir.join("pods")) {
+    let pods: Vec<String> = match std::fs::read_dir(config.data_dir.join("pods")) {
         Ok(pods) => {
             pods.flatten().filter_map(|entry| entry.file_name().into_string().ok()).collect()
         }
@@ -237,6 +243,7 @@ async fn end_pods(config: &Config) -> anyhow::Result<()> {
     };
     let root = &config.cgroup_root;
     for uid in pods {
+        log_links::remove(&config.logs(), &uid).context("remove logs")?;
         for class in ["", "burstable/", "besteffort/"] {
             let path = format!("/{root}/{class}pod{uid}");
             cgroup::end(&path).await.with_context(|| path.clone())?;
@@ -364,7 +371,7 @@ fn keep(
             shared.leaving.subscribe(),
             shared.short.subscribe(),
         ),
-        (cni, dir.join("containerd/cni/state")),
+        ((config.cni == Cni::Ironclad).then_some(cni), dir.join("containerd/cni/state")),
         ctx.clone(),
     );
     ctx.tasks.part("node", keeper);
@@ -386,12 +393,21 @@ async fn runtime(config: &Config) -> anyhow::Result<(Runtime, PathBuf)> {
     let own = private_containerd(config);
     let given = Path::new(&config.containerd_address);
     let channel = if config.containerd_address.is_empty() {
+        cni::complete(&own.cni_bin_dir, &config.cni_bin_dir).context("copy the CNI plugins")?;
         let channel = own.start().await?;
         images::end_leases(&channel).await.context("end old leases")?;
         channel
     } else {
         runtime::channel(given)
     };
+    let runtime = Runtime::open(channel.clone()).await?;
+    anyhow::ensure!(
+        !runtime.wants_slices().await?,
+        "this containerd has `SystemdCgroup = true`: turn that off, or let the node run one of its own"
+    );
+    if !runtime.is_containerd() {
+        return Ok((runtime.clone(), cni_dir(config, &runtime).await?));
+    }
     for (image, program) in
         [(images::PAUSE_IMAGE, "ironclad-pause"), (images::DEMO_IMAGE, "ironclad-demo")]
     {
@@ -402,9 +418,8 @@ async fn runtime(config: &Config) -> anyhow::Result<(Runtime, PathBuf)> {
             tracing::warn!(path = %path.display(), image, "no such program: the image is not made");
         }
     }
-    let runtime = Runtime::new(channel.clone());
-    if config.containerd_address.is_empty() && config.cni_conf_dir.is_empty() {
-        return Ok((runtime, own.cni_dir()));
+    if config.containerd_address.is_empty() {
+        return Ok((runtime, own.cni_dir));
     }
     // A containerd of others has its own idea of a pause image, which it could not pull without a registry.
     let (_, pause) = runtime.configured().await?;

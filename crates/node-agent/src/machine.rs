@@ -86,7 +86,10 @@ impl Machine {
             boot_id: line("/proc/sys/kernel/random/boot_id"),
             kernel: line("/proc/sys/kernel/osrelease"),
             os: os_name(&text("/etc/os-release")),
-            resolver: resolver(&text("/etc/resolv.conf")),
+            resolver: for_pods(
+                resolver(&text("/etc/resolv.conf")),
+                &text("/run/systemd/resolve/resolv.conf"),
+            ),
         }
     }
 
@@ -131,6 +134,15 @@ fn os_name(release: &str) -> String {
     name.unwrap_or("Linux").trim_matches('"').to_owned()
 }
 
+/// A pod's loopback is not the machine's: in place of the stub of systemd-resolved it asks whom that asks.
+fn for_pods(own: Dns, of_resolved: &str) -> Dns {
+    if own.servers == ["127.0.0.53"] && !of_resolved.is_empty() {
+        resolver(of_resolved)
+    } else {
+        own
+    }
+}
+
 /// Reads a `resolv.conf`.
 #[must_use]
 pub fn resolver(text: &str) -> Dns {
@@ -139,7 +151,7 @@ pub fn resolver(text: &str) -> Dns {
         let mut words = line.split_whitespace().map(str::to_owned);
         match words.next().as_deref() {
             Some("nameserver") => dns.servers.extend(words.next()),
-            Some("search" | "domain") => dns.searches = words.collect(),
+            Some("search" | "domain") => dns.searches = words.filter(|name| name != ".").collect(),
             Some("options") => dns.options.extend(words),
             _ => {}
         }

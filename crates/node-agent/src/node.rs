@@ -391,7 +391,7 @@ pub async fn run(
         watch::Receiver<bool>,
         watch::Receiver<Vec<Short>>,
     ),
-    (cni_dir, cni_state_dir): (PathBuf, PathBuf),
+    (cni_dir, cni_state_dir): (Option<PathBuf>, PathBuf),
     ctx: Context,
 ) -> anyhow::Result<()> {
     let keeper = Keeper {
@@ -426,7 +426,8 @@ struct Keeper {
     leaving: watch::Receiver<bool>,
     /// What it runs short of.
     short: watch::Receiver<Vec<Short>>,
-    cni_dir: PathBuf,
+    /// None where the network is not ours to configure.
+    cni_dir: Option<PathBuf>,
     cni_state_dir: PathBuf,
     ctx: Context,
 }
@@ -440,8 +441,17 @@ impl Keeper {
         let notify = changed.clone();
         self.cache.on_change::<Node>(move |_| notify.notify_one());
         self.cache.synced().await;
+        let mut registered = false;
         loop {
             let stored = self.cache.get::<Node>("", &self.settings.name);
+            if registered && stored.is_none() {
+                tracing::warn!(
+                    "this node was removed from the cluster: restart its agent to register it again"
+                );
+                changed.notified().await;
+                continue;
+            }
+            registered = stored.is_some();
             let ranges = stored.as_ref().and_then(|node| pod_ranges(node));
             if let Some(ranges) = &ranges {
                 self.write_network(ranges);
@@ -476,16 +486,18 @@ impl Keeper {
     }
 
     fn write_network(&self, ranges: &[String]) {
-        let text = cni::config(ranges, &self.cni_state_dir);
-        if let Err(error) = cni::write(&self.cni_dir, &text) {
-            tracing::warn!(%error, dir = %self.cni_dir.display(), "cannot write the network config");
+        let Some(dir) = &self.cni_dir else { return };
+        let mtu = self.settings.ips.first().and_then(|ip| cni::mtu(ip.parse().ok()?));
+        let text = cni::config(ranges, mtu, &self.cni_state_dir);
+        if let Err(error) = cni::write(dir, &text) {
+            tracing::warn!(%error, dir = %dir.display(), "cannot write the network config");
         }
     }
 
     async fn look(&self, has_range: bool) -> Seen {
         let health = match self.runtime.health().await {
             Ok(mut health) => {
-                if !has_range && health.trouble.is_empty() {
+                if !has_range && self.cni_dir.is_some() && health.trouble.is_empty() {
                     "no range of pod addresses has been given to this node yet"
                         .clone_into(&mut health.trouble);
                 }
@@ -577,22 +589,22 @@ impl Keeper {
         }});
         let patched =
             self.client.patch::<Lease>(LEASE_NAMESPACE, name, "", Patch::Merge(patch)).await;
-        match patched {
-            Err(error) if error.is_not_found() => {}
-            other => return other.map(drop),
-        }
-        let owner = self.cache.get::<Node>("", name).map(|node| OwnerReference {
+        let node = match (patched, self.cache.get::<Node>("", name)) {
+            (Err(error), Some(node)) if error.is_not_found() => node,
+            (other, _) => return other.map(drop),
+        };
+        let owner = OwnerReference {
             api_version: "v1".to_owned(),
             kind: "Node".to_owned(),
             name: name.clone(),
             uid: node.metadata.uid.clone().unwrap_or_default(),
             ..Default::default()
-        });
+        };
         let lease = Lease {
             metadata: ObjectMeta {
                 name: Some(name.clone()),
                 namespace: Some(LEASE_NAMESPACE.to_owned()),
-                owner_references: owner.map(|owner| vec![owner]),
+                owner_references: Some(vec![owner]),
                 ..Default::default()
             },
             spec: Some(LeaseSpec {

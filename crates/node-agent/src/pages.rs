@@ -8,7 +8,7 @@ use std::collections::HashMap;
 
 use auth::User;
 use client::Client;
-use daemon::tls::PeerCertificates;
+use daemon::tls::Peer;
 use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::Full;
 use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec};
@@ -140,7 +140,7 @@ async fn admit(
         tracing::warn!(%error, "the API server does not say who may see pages");
         (StatusCode::INTERNAL_SERVER_ERROR, "Internal Server Error".to_owned())
     };
-    let certificate = head.extensions.get::<PeerCertificates>().and_then(|all| all.0.first());
+    let certificate = head.extensions.get::<Peer>().and_then(Peer::certificate);
     let user = match certificate.and_then(|leaf| User::from_certificate(leaf)) {
         Some(user) => Some(user),
         None => by_token(client, head).await.map_err(unasked)?,

@@ -52,6 +52,8 @@ impl Plugins {
     /// # Errors
     /// When the registry's directory cannot be made or watched.
     pub(crate) async fn run(self: Arc<Self>, own: PathBuf, ctx: Context) -> anyhow::Result<()> {
+        // Drivers mount it, and count on it.
+        std::fs::create_dir_all(own.join("plugins"))?;
         let registry = own.join(REGISTRY);
         fs::create_dir_all(&registry).context("make the registry of plugins")?;
         let news = watch(&registry).context("watch the registry of plugins")?;

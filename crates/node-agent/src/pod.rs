@@ -110,6 +110,8 @@ pub struct Container {
     pub image: String,
     /// The image's id or digest.
     pub image_id: String,
+    /// Why this agent has stopped it, if it has.
+    pub stopped_for: Option<sync::Why>,
     /// Fingerprint of the spec it was made from.
     pub fingerprint: String,
     /// Its share of the machine, as `Limits::text` has it; empty where that is not known.
@@ -165,6 +167,8 @@ pub struct Local {
     pub not_before: BTreeMap<String, Timestamp>,
     /// Containers that are being stopped, by id, and when they will have ended at the latest.
     pub stopping: HashMap<String, Timestamp>,
+    /// Why containers were stopped, by id.
+    pub stopped_for: HashMap<String, sync::Why>,
     /// The share of the machine that containers were given since they began, by id.
     pub resized: HashMap<String, String>,
     /// Why the pod does not get the resources it asks for now.
@@ -185,6 +189,31 @@ pub struct Local {
     pub grace_s: Option<i64>,
     /// When the agent first saw the pod.
     pub start_time: Option<Timestamp>,
+    /// When the grace of its deletion is over.
+    pub deadline: Option<Timestamp>,
+}
+
+impl Local {
+    /// Grace counts from when we hear of it, by our clock: the server's may be another, and we may have been away.
+    pub fn hear_of_deletion(&mut self, pod: &Pod, now: Timestamp) {
+        let grace = pod.metadata.deletion_grace_period_seconds.map(jiff::SignedDuration::from_secs);
+        let end = grace.and_then(|grace| now.checked_add(grace).ok());
+        self.deadline = self.deadline.into_iter().chain(end).min();
+    }
+}
+
+/// Whether any container of a pod mounts a volume, has it as a device, or reads variables from it.
+#[must_use]
+pub fn uses_volume(pod: &Pod, name: &str) -> bool {
+    let Some(spec) = &pod.spec else { return false };
+    let added = ephemeral_containers(spec);
+    containers(spec).map(|(_, c)| c).chain(&added).any(|c| {
+        let mut files =
+            c.env.iter().flatten().filter_map(|v| v.value_from.as_ref()?.file_key_ref.as_ref());
+        c.volume_mounts.iter().flatten().any(|mount| mount.name == name)
+            || c.volume_devices.iter().flatten().any(|device| device.name == name)
+            || files.any(|file| file.volume_name == name)
+    })
 }
 
 /// Which of a pod's lists a container is in.

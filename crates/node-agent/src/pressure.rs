@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::Pod;
 
 use crate::cgroup;
 use crate::machine::Machine;
-use crate::pod::evict::{Short, Used, excess, is_limited, victim};
+use crate::pod::evict::{Short, Used, excess, is_critical, is_limited, victim};
 use crate::pod::{resources, spec, uid};
 use crate::reserve::{Lack, Pressure};
 use crate::worker::Shared;
@@ -60,13 +60,15 @@ pub(crate) async fn look(
     let pods = used(shared, pods).await;
     let mut found: Vec<Eviction> = pods
         .iter()
+        .filter(|(pod, _)| !is_critical(pod))
         .filter_map(|(pod, used)| excess(pod, used).map(|text| (pod, text)))
-        .map(|(pod, text)| evicted(pod, text, None, false))
+        .map(|(pod, text)| evicted(pod, text, Some(1), false))
         .collect();
     if let Some(Lack { short, available, least, grace_s }) = short.filter(|_| found.is_empty())
         && let Some((pod, text)) = victim(&pods, short, available, least)
     {
         tracing::warn!(resource = short.resource(), available, pod = uid(pod), "a pod is evicted");
+        let grace_s = grace_s.into_iter().chain(pod.spec.as_ref().map(spec::grace_s)).min();
         found.push(evicted(pod, text, grace_s, true));
     }
     found
@@ -79,7 +81,10 @@ fn evicted(pod: &Pod, text: String, grace_s: Option<i64>, disrupted: bool) -> Ev
 /// What the machine runs short of first; all of it becomes known.
 async fn lack(shared: &Shared, data_dir: &Path, pressure: &mut Pressure) -> Option<Lack> {
     let dir = data_dir.to_owned();
-    let machine = shared.ctx.tasks.blocking(move || Machine::read(&dir)).await.ok()?;
+    let mut machine = shared.ctx.tasks.blocking(move || Machine::read(&dir)).await.ok()?;
+    // Where memory is reserved, pods come to their own limit first.
+    let left = cgroup::memory_left(&shared.node.cgroup_root);
+    machine.available_bytes = machine.available_bytes.min(left.unwrap_or(i64::MAX));
     let lacks = pressure.observe(&shared.reserve, &machine, shared.ctx.clock.monotonic());
     let lasting = pressure.lasting();
     shared.short.send_if_modified(|short| {
@@ -134,18 +139,21 @@ struct Size {
 /// The size of each directory in `dir`, by name.
 fn sizes(dir: &Path) -> BTreeMap<String, Size> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let disk = fs::metadata(dir).map_or(0, |found| found.dev());
     let name = |entry: &fs::DirEntry| entry.file_name().to_string_lossy().into_owned();
-    entries.map(|entry| (name(&entry), size(&entry.path()))).collect()
+    entries.map(|entry| (name(&entry), size(&entry.path(), disk))).collect()
 }
 
-/// What a tree takes on disk. What goes away meanwhile does not count.
-fn size(path: &Path) -> Size {
-    let Ok(found) = fs::symlink_metadata(path) else { return Size::default() };
+/// What a tree takes on a disk. What goes away meanwhile does not count, nor what is mounted there, such as memory.
+fn size(path: &Path, disk: u64) -> Size {
+    let Some(found) = fs::symlink_metadata(path).ok().filter(|found| found.dev() == disk) else {
+        return Size::default();
+    };
     let bytes = i64::try_from(found.blocks() * BLOCK_BYTES).unwrap_or(i64::MAX);
     let mut whole = Size { bytes, inodes: 1 };
     if found.is_dir() {
         for entry in fs::read_dir(path).into_iter().flatten().flatten() {
-            let part = size(&entry.path());
+            let part = size(&entry.path(), disk);
             whole.bytes = whole.bytes.saturating_add(part.bytes);
             whole.inodes += part.inodes;
         }

@@ -115,6 +115,7 @@ impl Probes {
                     probe: probe.clone(),
                     purpose,
                     id: run.id.clone(),
+                    began: run.started_at,
                     ip: ip.clone(),
                 };
                 self.shared.ctx.tasks.job(async move {
@@ -136,6 +137,7 @@ struct Task {
     probe: Probe,
     purpose: Purpose,
     id: String,
+    began: Option<jiff::Timestamp>,
     ip: String,
 }
 
@@ -150,7 +152,14 @@ impl Task {
                 tokio::time::sleep(STARTED_POLL).await;
             }
         }
-        tokio::time::sleep(seconds(self.probe.initial_delay_seconds, 0)).await;
+        if self.purpose == Purpose::Startup && self.had_started() {
+            return self.tell(true, String::new());
+        }
+        let age = self
+            .began
+            .and_then(|at| self.shared.ctx.clock.now().duration_since(at).try_into().ok());
+        let delay = seconds(self.probe.initial_delay_seconds, 0);
+        tokio::time::sleep(delay.saturating_sub(age.unwrap_or_default())).await;
         let mut count = Count::default();
         loop {
             let (probe, runtime) = (&self.probe, &self.shared.runtime);
@@ -191,6 +200,17 @@ impl Task {
             }
             tokio::time::sleep(period).await;
         }
+    }
+
+    /// Whether an agent before us has found this very container started.
+    fn had_started(&self) -> bool {
+        let Some(status) = &self.pod.status else { return false };
+        let mut all =
+            status.container_statuses.iter().chain(&status.init_container_statuses).flatten();
+        all.any(|s| {
+            s.started == Some(true)
+                && s.container_id.as_ref().is_some_and(|id| id.ends_with(&self.id))
+        })
     }
 
     fn verdict(&self) -> crate::pod::probe::Verdicts {

@@ -23,8 +23,9 @@ const OUTPUT_BYTES_MAX: usize = 10 << 10;
 /// How much of an answer is read, in bytes.
 const ANSWER_BYTES_MAX: u64 = 10 << 10;
 const REDIRECTS_MAX: usize = 10;
-/// How long a hook may take where nothing else bounds it.
-const HOOK_TIMEOUT: Duration = Duration::from_secs(120);
+/// A hook may take as long as its pod lets it.
+const HOOK_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
+const NOT_IN_PATHS: &percent_encoding::AsciiSet = &percent_encoding::CONTROLS.add(b' ');
 const USER_AGENT: &str = "kube-probe/1.36";
 
 /// Why a probe did not go well.
@@ -50,11 +51,22 @@ pub async fn check(
     let seconds = u64::try_from(probe.timeout_seconds.unwrap_or(1)).unwrap_or(1).max(1);
     let limit = Duration::from_secs(seconds);
     if let Some(exec) = &probe.exec {
-        let command = exec.command.clone().unwrap_or_default();
+        let written = container
+            .env
+            .iter()
+            .flatten()
+            .map(|v| (v.name.clone(), v.value.clone().unwrap_or_default()));
+        let variables = Vec::from_iter(std::collections::BTreeMap::from_iter(written));
+        let command: Vec<_> = exec
+            .command
+            .iter()
+            .flatten()
+            .map(|word| crate::pod::env::expand(word, &variables))
+            .collect();
         return run(runtime, container_id, &command, limit).await.map(|()| None);
     }
     if let Some(get) = &probe.http_get {
-        return http(get, container, ip, limit).await.map_err(Unwell::Failed);
+        return http(get, container, ip, limit, 200..400).await.map_err(Unwell::Failed);
     }
     if let Some(tcp) = &probe.tcp_socket {
         let host = tcp.host.as_deref().filter(|host| !host.is_empty()).unwrap_or(ip);
@@ -88,7 +100,8 @@ pub async fn hook(
         return if code == 0 { Ok(()) } else { Err(text) };
     }
     if let Some(get) = &handler.http_get {
-        return http(get, container, ip, HOOK_TIMEOUT).await.map(drop);
+        // Whatever it answers, it has been told.
+        return http(get, container, ip, HOOK_TIMEOUT, 0..u16::MAX).await.map(drop);
     }
     if let Some(sleep) = &handler.sleep {
         let seconds = u64::try_from(sleep.seconds).unwrap_or(0);
@@ -209,6 +222,7 @@ async fn http(
     container: &Container,
     ip: &str,
     limit: Duration,
+    good: std::ops::Range<u16>,
 ) -> Result<Option<String>, String> {
     let host = get.host.as_deref().filter(|host| !host.is_empty()).unwrap_or(ip);
     let path = get.path.as_deref().filter(|p| !p.is_empty()).unwrap_or("/");
@@ -234,7 +248,7 @@ async fn http(
         Err(format!("stopped after {REDIRECTS_MAX} redirects"))
     };
     match tokio::time::timeout(limit, asked).await {
-        Ok(Ok((code, elsewhere))) if (200..400).contains(&code) => {
+        Ok(Ok((code, elsewhere))) if good.contains(&code) => {
             Ok(elsewhere.map(|body| format!("Probe terminated redirects, Response body: {body}")))
         }
         Ok(Ok((code, _))) => Err(format!("HTTP probe failed with statuscode: {code}")),
@@ -263,6 +277,7 @@ async fn ask(get: &HTTPGetAction, target: &Target, limit: Duration) -> Result<An
 fn request(get: &HTTPGetAction, path: &str, authority: &str) -> String {
     let given = || get.http_headers.iter().flatten();
     let has = |name: &str| given().any(|h| h.name.eq_ignore_ascii_case(name));
+    let path = percent_encoding::utf8_percent_encode(path, NOT_IN_PATHS);
     let mut request = format!("GET {path} HTTP/1.1\r\n");
     for (name, value) in [("Host", authority), ("User-Agent", USER_AGENT), ("Accept", "*/*")] {
         if !has(name) {
@@ -306,7 +321,11 @@ async fn answer(
         return Ok(answer);
     }
     let mut rest = Vec::new();
-    reader.read_to_end(&mut rest).await.map_err(|e| e.to_string())?;
+    // The head, and what has come with it: a server need not close, nor do so in good order.
+    while !rest.ends_with(b"\r\n\r\n")
+        && reader.read_until(b'\n', &mut rest).await.is_ok_and(|n| n > 0)
+    {}
+    rest.extend(reader.get_ref().buffer());
     let rest = String::from_utf8_lossy(&rest);
     let (head, body) = rest.split_once("\r\n\r\n").unwrap_or((&rest, ""));
     let mut headers = head.lines().filter_map(|line| line.split_once(':'));
@@ -389,7 +408,8 @@ mod tests {
         ] {
             let (port, serve) = answering(answer).await;
             let (get, container) = (get(port), container());
-            let (sent, got) = tokio::join!(serve, http(&get, &container, "127.0.0.1", limit));
+            let (sent, got) =
+                tokio::join!(serve, http(&get, &container, "127.0.0.1", limit, 200..400));
             assert_eq!(got, want, "{answer}");
             assert!(sent.starts_with("GET /ready HTTP/1.1\r\n"), "{sent}");
             assert!(sent.contains("host: h\r\n") && !sent.contains("Host: 127"), "{sent}");
@@ -424,7 +444,7 @@ mod tests {
         };
         let get = HTTPGetAction { scheme: Some("HTTPS".to_owned()), ..get(port) };
         let (container, limit) = (container(), Duration::from_secs(10));
-        let (sent, got) = tokio::join!(serve, http(&get, &container, "127.0.0.1", limit));
+        let (sent, got) = tokio::join!(serve, http(&get, &container, "127.0.0.1", limit, 200..400));
         assert_eq!(got, Ok(None));
         assert!(sent.starts_with("GET /ready HTTP/1.1\r\n"), "{sent}");
     }
@@ -438,7 +458,7 @@ mod tests {
         let told = dial("127.0.0.1", free, limit).await.map(drop).unwrap_err();
         assert_eq!(told, format!("dial tcp 127.0.0.1:{free}: connect: connection refused"));
         let (get, container) = (get(free), container());
-        let told = http(&get, &container, "127.0.0.1", limit).await.unwrap_err();
+        let told = http(&get, &container, "127.0.0.1", limit, 200..400).await.unwrap_err();
         let want = "connect: connection refused";
         assert!(told.starts_with("Get \"http://127.0.0.1:") && told.ends_with(want), "{told}");
     }

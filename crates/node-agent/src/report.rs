@@ -102,7 +102,13 @@ impl State {
             }
             self.writing.send_replace(batch.iter().map(|(uid, _)| uid.clone()).collect());
             let kind = Kind::of::<Pod>();
-            let items = batch.iter().map(|(uid, p)| status_patch(&kind, &p.key, uid, "", &p.patch));
+            let items = batch.iter().map(|(uid, p)| {
+                let patch = crate::pod::status::strategic(p.patch.clone());
+                wire::apiserver::StatusPatch {
+                    strategic: true,
+                    ..status_patch(&kind, &p.key, uid, "", &patch)
+                }
+            });
             match client.update_status(items.collect()).await {
                 Ok(results) => {
                     backoff.reset();

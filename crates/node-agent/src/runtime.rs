@@ -1,8 +1,10 @@
 //! The container runtime: CRI over its unix socket, translated to the agent's own types.
 //!
-//! Only this file and `messages`, which has the translation, name CRI types. What CRI has no calls for is in `process`.
+//! Only this module names CRI types; `messages` has the translation. What containerd does better than CRI is in `process`, and
+//! what stands in for that with other runtimes in `plain`.
 
 mod messages;
+mod plain;
 mod process;
 
 use std::collections::{BTreeMap, HashMap};
@@ -143,6 +145,7 @@ pub struct Runtime {
     channel: Channel,
     runtime: RuntimeServiceClient<Channel>,
     images: ImageServiceClient<Channel>,
+    is_containerd: bool,
 }
 
 /// A call that does not wait for ever.
@@ -165,7 +168,7 @@ fn gone_is_fine<T>(result: std::result::Result<T, Status>) -> Result<()> {
 }
 
 impl Runtime {
-    /// The runtime behind `channel`.
+    /// The containerd behind `channel`.
     #[must_use]
     pub fn new(channel: Channel) -> Self {
         let runtime = RuntimeServiceClient::new(channel.clone());
@@ -174,6 +177,7 @@ impl Runtime {
             runtime: runtime.max_decoding_message_size(REPLY_BYTES_MAX),
             images: images.max_decoding_message_size(REPLY_BYTES_MAX),
             channel,
+            is_containerd: true,
         }
     }
 
@@ -195,7 +199,10 @@ impl Runtime {
         let handlers = status.runtime_handlers.into_iter();
         let handlers =
             handlers.map(|of| (of.name, of.features.is_some_and(|has| has.user_namespaces)));
-        let bad = conditions.iter().filter(|c| !c.status);
+        // Others are warnings, such as of settings that are deprecated.
+        let bad = conditions
+            .iter()
+            .filter(|c| !c.status && ["RuntimeReady", "NetworkReady"].contains(&&*c.r#type));
         let trouble: Vec<String> =
             bad.map(|c| format!("{}: {} {}", c.r#type, c.reason, c.message)).collect();
         let version = format!("{}://{}", version.runtime_name, version.runtime_version);
@@ -376,7 +383,7 @@ impl Runtime {
     /// # Errors
     /// When the runtime fails; not when the container is gone.
     pub async fn stop_container(&self, id: &str, grace: Duration) -> Result<()> {
-        let timeout = i64::try_from(grace.as_secs()).unwrap_or(i64::MAX);
+        let timeout = i64::try_from(grace.as_millis().div_ceil(1000)).unwrap_or(i64::MAX);
         let request = cri::StopContainerRequest { container_id: id.to_owned(), timeout };
         let request = timed(request, grace + STOP_SLACK);
         gone_is_fine(self.runtime.clone().stop_container(request).await)
@@ -462,18 +469,21 @@ impl Runtime {
         Ok(self.runtime.clone().attach(soon(request)).await?.into_inner().url)
     }
 
-    /// How a container was made: whether it has input and a terminal, and whether its input ends with the first that
-    /// is attached.
+    async fn config(&self) -> Result<serde_json::Value> {
+        let request = soon(cri::StatusRequest { verbose: true });
+        let reply = self.runtime.clone().status(request).await?.into_inner();
+        Ok(serde_json::from_str(reply.info.get("config").map_or("", String::as_str))
+            .unwrap_or_default())
+    }
+
+    /// Whether containerd has systemd make the cgroups, and so takes no paths for them.
     ///
     /// # Errors
-    /// When it is not there.
-    pub async fn terminal(&self, id: &str) -> Result<(bool, bool, bool)> {
-        let request = cri::ContainerStatusRequest { container_id: id.to_owned(), verbose: true };
-        let reply = self.runtime.clone().container_status(soon(request)).await?.into_inner();
-        let info = reply.info.get("info").map_or("", String::as_str);
-        let info: serde_json::Value = serde_json::from_str(info).unwrap_or_default();
-        let flag = |name: &str| info["config"][name].as_bool().unwrap_or(false);
-        Ok((flag("stdin"), flag("tty"), flag("stdin_once")))
+    /// When it does not answer.
+    pub async fn wants_slices(&self) -> Result<bool> {
+        let config = &self.config().await?["containerd"];
+        let usual = config["defaultRuntimeName"].as_str().unwrap_or_default();
+        Ok(config["runtimes"][usual]["options"]["SystemdCgroup"] == true)
     }
 
     /// The directory of CNI configurations and the sandboxes' image, as the runtime is configured.
@@ -481,10 +491,7 @@ impl Runtime {
     /// # Errors
     /// When it does not answer.
     pub async fn configured(&self) -> Result<(String, String)> {
-        let request = soon(cri::StatusRequest { verbose: true });
-        let reply = self.runtime.clone().status(request).await?.into_inner();
-        let config = reply.info.get("config").map_or("", String::as_str);
-        let config: serde_json::Value = serde_json::from_str(config).unwrap_or_default();
+        let config = self.config().await?;
         let text = |value: &serde_json::Value| value.as_str().unwrap_or_default().to_owned();
         Ok((text(&config["cni"]["confDir"]), text(&config["sandboxImage"])))
     }

@@ -14,6 +14,7 @@ use client::{Cache, Client};
 use daemon::Context;
 use futures::{StreamExt, TryStreamExt as _};
 use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::core::v1::Pod;
 use nix::sched::{CloneFlags, setns};
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -108,8 +109,15 @@ impl NodeService {
     async fn pod(&self, namespace: &str, name: &str, uid: &str) -> Result<RuntimePod, Status> {
         let missing = || Status::not_found(format!("pod {name:?} not found on this node"));
         if !uid.is_empty() {
+            let shown = self.cache.get::<Pod>(namespace, name);
+            let uid = shown.as_deref().and_then(crate::statics::mirrored).unwrap_or(uid);
             let pod = self.runtime.pod(uid).await.map_err(failed)?;
-            return if pod.sandboxes.is_empty() { Err(missing()) } else { Ok(pod) };
+            // A mirror may say what it likes.
+            return if (&*pod.namespace, &*pod.name) == (namespace, name) {
+                Ok(pod)
+            } else {
+                Err(missing())
+            };
         }
         let pods = self.runtime.pods().await.map_err(failed)?;
         let newest = pods
@@ -121,7 +129,7 @@ impl NodeService {
 
     /// Whether a run is shown as the one before, as the latest is while the next has to wait.
     fn is_last_state(&self, pod: &RuntimePod, run: &Container) -> bool {
-        let pod = self.cache.get::<k8s_openapi::api::core::v1::Pod>(&pod.namespace, &pod.name);
+        let pod = self.cache.get::<Pod>(&pod.namespace, &pod.name);
         let Some(status) = pod.as_ref().and_then(|pod| pod.status.as_ref()) else { return false };
         let all = status.container_statuses.iter().chain(&status.init_container_statuses).flatten();
         all.filter_map(|s| s.last_state.as_ref()?.terminated.as_ref()?.container_id.as_ref())
@@ -159,6 +167,26 @@ impl NodeService {
         let output = ReceiverStream::new(receive)
             .map(|chunk| chunk.map(|chunk: pb::LogChunk| stdout(chunk.data)));
         Ok(Response::new(Box::pin(output)))
+    }
+
+    /// Serves a session of the runtime's streaming server.
+    fn relay(
+        &self,
+        attached: anyhow::Result<Attached>,
+        idle: Idle,
+        input: Messages<pb::ExecInput>,
+    ) -> Result<Response<Messages<pb::ExecOutput>>, Status> {
+        let attached = attached.map_err(|e| Status::internal(format!("{e:#}")))?;
+        let (send, receive) = mpsc::channel(STREAM_MESSAGES_MAX);
+        let shutdown = self.ctx.shutdown.clone();
+        self.ctx.tasks.job(async move {
+            tokio::select! {
+                () = attach::relay(attached, input, &send) => {}
+                () = send.closed() => {}
+                () = shutdown.cancelled() => {}
+            }
+        });
+        Ok(Response::new(idle.limit(ReceiverStream::new(receive))))
     }
 
     pub(crate) async fn sample(&self) -> Result<Sample, Status> {
@@ -251,7 +279,8 @@ async fn send_log(
         }
         idle += 1;
         if idle % LOOKS_PER_CHECK == 0 {
-            let pod = service.runtime.pod(uid).await.map_err(failed)?;
+            // Containers outlive a restart of their runtime, and so do their followers.
+            let Ok(pod) = service.runtime.pod(uid).await else { continue };
             // Once more to the end: it may have written just before it ended.
             ended = !pod.containers.iter().any(|c| c.id == *id && c.state == State::Running);
             continue;
@@ -503,6 +532,13 @@ impl Node for NodeService {
         let (idle, mut input) = Idle::new(self.idle_max, request.into_inner());
         let start = exec_start(first(&mut input).await?)?;
         let container = self.running(&start).await?;
+        if !self.runtime.is_containerd() {
+            return self.relay(
+                Attached::exec(&self.runtime, &container.id, &start).await,
+                idle,
+                input,
+            );
+        }
         let command = Command {
             container: container.id,
             args: start.command.clone(),
@@ -526,23 +562,14 @@ impl Node for NodeService {
         let (idle, mut input) = Idle::new(self.idle_max, request.into_inner());
         let start = exec_start(first(&mut input).await?)?;
         let container = self.running(&start).await?;
-        let terminal = self.runtime.terminal(&container.id).await.map_err(failed)?;
-        if let ((true, _, true), false) = (terminal, start.stdin) {
+        let pod = self.cache.get::<Pod>(&start.namespace, &start.pod);
+        let spec = pod.and_then(|pod| crate::worker::find(&pod, &container.name));
+        let (_, spec) = spec.ok_or_else(|| Status::not_found("the pod is not known any more"))?;
+        if spec.stdin == Some(true) && spec.stdin_once == Some(true) && !start.stdin {
             return self.written(&container, &start.uid);
         }
-        let attached = Attached::start(&self.runtime, &container.id, start.stdin)
-            .await
-            .map_err(|e| Status::internal(format!("{e:#}")))?;
-        let (send, receive) = mpsc::channel(STREAM_MESSAGES_MAX);
-        let shutdown = self.ctx.shutdown.clone();
-        self.ctx.tasks.job(async move {
-            tokio::select! {
-                () = attach::relay(attached, input, &send) => {}
-                () = send.closed() => {}
-                () = shutdown.cancelled() => {}
-            }
-        });
-        Ok(Response::new(idle.limit(ReceiverStream::new(receive))))
+        let attached = Attached::start(&self.runtime, &container.id, &spec, start.stdin).await;
+        self.relay(attached, idle, input)
     }
 
     async fn port_forward(

@@ -52,7 +52,7 @@ pub(crate) async fn run(shared: Arc<Shared>, grace: Grace, ctx: Context) -> anyh
                 tracing::warn!(error, "the machine's shutdown would not wait for pods");
             }
         }
-        tokio::time::sleep(backoff.delay()).await;
+        ctx.shutdown.run_until_cancelled(tokio::time::sleep(backoff.delay())).await;
     }
 }
 

@@ -258,6 +258,11 @@ impl Starter {
         shared.devices.give(&shared.pins, of_pod, &mut wish).await.map_err(config_error)?;
         wish.cdi.extend(shared.claims.devices(pod, container).map_err(config_error)?);
         let id = self.create(sandbox, &wish, &of).await?;
+        if let Err(error) =
+            crate::log_links::make(&shared.node.log_dir, pod, &container.name, attempt, &id)
+        {
+            tracing::warn!(%error, container = id, "collectors will not find its log");
+        }
         let where_ = about(pod, Some(&container.name));
         let text = format!("Created container: {}", container.name);
         shared.events.record(where_.clone(), "Normal", "Created", text);
@@ -331,7 +336,7 @@ impl Starter {
     ) -> Result<(), Failure> {
         let hook = container.lifecycle.as_ref().and_then(|l| l.post_start.as_ref());
         let Some(hook) = hook else { return Ok(()) };
-        let ip = ips.first().map_or("127.0.0.1", String::as_str);
+        let ip = ips.first().or(self.shared.node.ips.first()).map_or("127.0.0.1", String::as_str);
         let ran = crate::probing::hook(&self.shared.runtime, id, hook, container, ip).await;
         let Err(error) = ran else { return Ok(()) };
         // What a hook prints may be secret: it is not for events.

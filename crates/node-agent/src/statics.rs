@@ -28,7 +28,12 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Whether a pod of the API server only shows one that a node runs by itself.
 pub(crate) fn is_mirror(pod: &Pod) -> bool {
-    pod.metadata.annotations.as_ref().is_some_and(|notes| notes.contains_key(MIRROR))
+    mirrored(pod).is_some()
+}
+
+/// The uid of the pod that it shows.
+pub(crate) fn mirrored(pod: &Pod) -> Option<&str> {
+    note(pod, MIRROR).map(String::as_str)
 }
 
 /// The pods of a directory.
@@ -36,7 +41,7 @@ pub(crate) struct Statics {
     dir: PathBuf,
     node: String,
     resource: Option<Arc<Resource>>,
-    pods: Mutex<Vec<Arc<Pod>>>,
+    pods: Mutex<BTreeMap<PathBuf, Arc<Pod>>>,
 }
 
 /// What is to be done so that the API server shows the node's own pods.
@@ -62,7 +67,7 @@ impl Statics {
         self.resource.is_some()
     }
 
-    /// Reads the directory; true when it holds other pods than before. A file that cannot be read stands for none.
+    /// Reads the directory; true when it holds other pods than before. A file that cannot be read stands for what it was.
     pub(crate) fn read(&self) -> bool {
         let Some(resource) = &self.resource else { return false };
         let entries = fs::read_dir(&self.dir).into_iter().flatten().flatten();
@@ -71,19 +76,20 @@ impl Statics {
             path.file_name().is_some_and(|name| name.to_string_lossy().starts_with('.'))
         };
         paths.retain(|path| path.is_file() && !hidden(path));
-        paths.sort();
-        let mut found = Vec::new();
+        let mut found = BTreeMap::new();
         for path in paths {
             match self.pod(resource, &path) {
-                Ok(pod) => found.push(Arc::new(pod)),
+                Ok(pod) => drop(found.insert(path, Arc::new(pod))),
                 Err(error) => {
+                    found
+                        .extend(self.pods.lock().get(&path).map(|old| (path.clone(), old.clone())));
                     let path = path.display();
                     tracing::warn!(%path, error = format!("{error:#}"), "not a pod");
                 }
             }
         }
         let mut pods = self.pods.lock();
-        let changed = !found.iter().map(|pod| uid(pod)).eq(pods.iter().map(|pod| uid(pod)));
+        let changed = !found.values().map(|pod| uid(pod)).eq(pods.values().map(|pod| uid(pod)));
         *pods = found;
         changed
     }
@@ -122,7 +128,7 @@ impl Statics {
     /// The node's own pods, each with its mirror where there is one, whose status it has.
     pub(crate) fn pods(&self, there: &[Arc<Pod>]) -> Vec<(Arc<Pod>, Option<Arc<Pod>>)> {
         let own = self.pods.lock().clone();
-        let with_mirror = own.into_iter().map(|pod| {
+        let with_mirror = own.into_values().map(|pod| {
             let mirror = there.iter().find(|mirror| shows(mirror, &pod)).cloned();
             let Some(mirror) = mirror else { return (pod, None) };
             let mut pod = (*pod).clone();
@@ -136,13 +142,13 @@ impl Statics {
 
     /// Whether a pod of this uid is one of them.
     pub(crate) fn has(&self, wanted: &str) -> bool {
-        self.pods.lock().iter().any(|pod| uid(pod) == wanted)
+        self.pods.lock().values().any(|pod| uid(pod) == wanted)
     }
 
     /// Makes the API server show them, and nothing that is no more.
     pub(crate) async fn mirror(&self, client: &Client, there: &[Arc<Pod>], node: Option<&Node>) {
         let Some(node) = node else { return };
-        let own = self.pods.lock().clone();
+        let own: Vec<_> = self.pods.lock().values().cloned().collect();
         for step in steps(&own, there, node) {
             let done = match step {
                 Step::Create(pod) => client.create::<Pod>(&pod).await.map(drop),
@@ -222,7 +228,7 @@ mod tests {
         assert!(statics.has(uid(&pod)) && !statics.read(), "the same file is the same pod");
 
         let node = Node::default();
-        let own = statics.pods.lock().clone();
+        let own = statics.pods.lock().values().cloned().collect::<Vec<_>>();
         let [Step::Create(mirror)] = &steps(&own, &[], &node)[..] else { panic!("one mirror") };
         let mirror = Arc::new((**mirror).clone());
         assert_eq!(steps(&own, std::slice::from_ref(&mirror), &node), []);
@@ -230,7 +236,7 @@ mod tests {
 
         fs::write(dir.path().join("web.yaml"), format!("{FILE}  hostNetwork: true\n")).unwrap();
         assert!(statics.read());
-        let own = statics.pods.lock().clone();
+        let own = statics.pods.lock().values().cloned().collect::<Vec<_>>();
         let old = steps(&own, &[mirror], &node);
         assert!(matches!(&old[..], [Step::Delete { name, .. }] if name == "web-n1"), "{old:?}");
     }

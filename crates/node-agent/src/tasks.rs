@@ -22,7 +22,8 @@ use tonic::transport::Channel;
 
 use crate::images::ours;
 
-const CALL_TIMEOUT: Duration = Duration::from_secs(15);
+/// A command starts within its container's limit, which may be a hundredth of a core.
+const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 const SIGKILL: u32 = 9;
 
 /// A command to run in a container.

@@ -169,40 +169,49 @@ impl Volumes {
     ) -> Result<BTreeMap<String, PathBuf>, String> {
         let mut made = BTreeMap::new();
         for volume in pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()) {
-            let failed = |error: String| {
-                format!("MountVolume.SetUp failed for volume {:?} : {error}", volume.name)
-            };
             if volume.image.is_some() {
                 continue; // there once it is pulled, for the first container that mounts it
             }
-            if let Some(claim) = claim::named(pod, volume) {
-                let path = self.claimed(pod, volume, &claim).await.map_err(failed)?;
-                made.insert(volume.name.clone(), path);
-                continue;
+            let name = &volume.name;
+            match self.prepare_one(pod, volume, node, sources).await {
+                Ok(path) => drop(made.insert(name.clone(), path)),
+                // Charts declare volumes that they mount only on some condition.
+                Err(error) if !crate::pod::uses_volume(pod, name) => {
+                    tracing::debug!(name, error, "unused volume")
+                }
+                Err(error) => {
+                    return Err(format!("MountVolume.SetUp failed for volume {name:?} : {error}"));
+                }
             }
-            if let Some(source) = &volume.nfs {
-                let path = self.share(pod, &volume.name, source, &[]).await.map_err(failed)?;
-                made.insert(volume.name.clone(), path);
-                continue;
-            }
-            if let Some(source) = csi::Source::inline(pod, volume) {
-                let path = self.publish(pod, &source).await.map_err(failed)?;
-                made.insert(volume.name.clone(), path);
-                continue;
-            }
-            let tokens = self.tokens(pod, volume).await;
-            let path =
-                match tokens.and_then(|tokens| fill::kind(pod, volume, node, sources, &tokens)) {
-                    Ok(kind) => self.make(pod, volume, kind).map_err(|e| failed(e.to_string()))?,
-                    // It keeps what it has, and the volumes after it, a token's among them, are still looked after.
-                    Err(error) => {
-                        tracing::debug!(pod = uid(pod), volume = volume.name, error, "not filled");
-                        self.filled(pod, volume).ok_or_else(|| failed(error))?
-                    }
-                };
-            made.insert(volume.name.clone(), path);
         }
         Ok(made)
+    }
+
+    async fn prepare_one(
+        &self,
+        pod: &Pod,
+        volume: &Volume,
+        node: &NodeFacts,
+        sources: &Sources,
+    ) -> Result<PathBuf, String> {
+        if let Some(claim) = claim::named(pod, volume) {
+            return self.claimed(pod, volume, &claim).await;
+        }
+        if let Some(source) = &volume.nfs {
+            return self.share(pod, &volume.name, source, &[]).await;
+        }
+        if let Some(source) = csi::Source::inline(pod, volume) {
+            return self.publish(pod, &source).await;
+        }
+        let tokens = self.tokens(pod, volume).await;
+        match tokens.and_then(|tokens| fill::kind(pod, volume, node, sources, &tokens)) {
+            Ok(kind) => self.make(pod, volume, kind).map_err(|error| error.to_string()),
+            // It keeps what it has, and the volumes after it, a token's among them, are still looked after.
+            Err(error) => {
+                tracing::debug!(pod = uid(pod), volume = volume.name, error, "not filled");
+                self.filled(pod, volume).ok_or(error)
+            }
+        }
     }
 
     /// Where a volume is that has got its files before.
@@ -324,6 +333,7 @@ impl Volumes {
                 }
                 let stamp = self.clock.now().strftime("%Y_%m_%d_%H_%M_%S.%9f").to_string();
                 atomic::write(&dir, &files, fs_group(pod), &stamp)?;
+                atomic::make_room(&dir, &volume.name, pod)?;
             }
             Kind::Empty { medium, bytes }
                 if !dir.exists() || (medium != Medium::Disk && !is_mounted(&dir)?) =>
@@ -360,7 +370,7 @@ impl Volumes {
             let given = volume.is_some_and(is_given);
             let image = volume.is_some_and(|volume| volume.image.is_some());
             let only_read = given || image || volume.is_some_and(claim::is_read_only);
-            let path = part(base, wanted, env, given || image, || subs.join(at.to_string()));
+            let path = part(base, wanted, env, image, || subs.join(at.to_string()));
             let path = path.map_err(|error| {
                 failed(format!(
                     "failed to prepare subPath for volumeMount {:?} of container {:?}: {error}",
@@ -685,7 +695,10 @@ mod tests {
     #[tokio::test]
     async fn what_fails_names_its_volume() {
         let root = tempfile::tempdir().unwrap();
-        let pod = pod(json!([{"name": "m", "configMap": {"name": "no"}}]), json!([]));
+        let pod = pod(
+            json!([{"name": "m", "configMap": {"name": "no"}}]),
+            json!([{"name": "m", "mountPath": "/m"}]),
+        );
         let made = volumes(root.path()).prepare(&pod, &NodeFacts::default(), &sources()).await;
         let want = "MountVolume.SetUp failed for volume \"m\" : configmap \"no\" not found";
         assert_eq!(made, Err(want.to_owned()));

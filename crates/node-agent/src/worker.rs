@@ -30,7 +30,7 @@ use crate::pod::evict::Short;
 use crate::pod::probe::Verdicts;
 use crate::pod::spec::{NodeFacts, signal};
 use crate::pod::status::{change, resized, status};
-use crate::pod::sync::{Outcome, Step, Why, sync, sync_orphan, time_left};
+use crate::pod::sync::{Outcome, Step, Why, is_done, sync, sync_orphan, time_left};
 use crate::pod::{
     Container, End, Local, Role, RuntimePod, State, containers, ephemeral_containers,
 };
@@ -51,6 +51,10 @@ const RESYNC: Duration = Duration::from_secs(60);
 pub(crate) const REFRESH: Duration = Duration::from_secs(10);
 /// How often a critical pod looks whether others have made room for it.
 const ROOM_POLL: Duration = Duration::from_millis(250);
+/// And one that wants to grow.
+const RESIZE_POLL: Duration = Duration::from_secs(2);
+/// Clients, the conformance suite among them, count on a pod being ready right after they have changed its image.
+const CHANGE_PAUSE: Duration = Duration::from_secs(1);
 /// Rounds in a row that may have something to do; more is a fault of ours.
 const ROUNDS_MAX: u32 = 200;
 
@@ -97,6 +101,8 @@ pub(crate) struct Inbox {
     pub(crate) pod: Mutex<Option<Arc<Pod>>>,
     /// What shows the pod at the API server, where the node runs it by itself.
     pub(crate) mirror: Mutex<Option<Arc<Pod>>>,
+    /// Its name in that case.
+    pub(crate) static_key: std::sync::OnceLock<client::Key>,
     /// Containers that have ended.
     pub(crate) exits: Mutex<HashMap<String, End>>,
     /// Containers that were killed for want of memory.
@@ -109,6 +115,8 @@ pub(crate) struct Inbox {
     pub(crate) ending: CancellationToken,
     /// The pod must go for the node's sake, and what is said about that.
     pub(crate) evicted: Mutex<Option<Eviction>>,
+    /// Told with that: a pull or a hook may take any time.
+    evicting: Notify,
     /// A status could not be written.
     pub(crate) unsaid: std::sync::atomic::AtomicBool,
     pub(crate) wake: Notify,
@@ -211,7 +219,8 @@ impl Worker {
         }
         let pod = self.allocate(pod);
         self.local.probes.clone_from(&self.inbox.verdicts.lock());
-        let overdue = time_left(&pod, &self.local, now);
+        self.local.hear_of_deletion(&pod, now);
+        let overdue = time_left(&pod, &self.local, now).filter(|_| !is_done(&pod, &seen));
         if overdue.is_some_and(|left| !left.is_positive()) && self.local.evicted.is_none() {
             let text = "Pod was active on the node longer than the specified deadline";
             self.local.evicted = Some(("DeadlineExceeded".to_owned(), text.to_owned()));
@@ -279,7 +288,8 @@ impl Worker {
         let waits = [outcome.look_again, deadline];
         let soonest = waits.into_iter().flatten().min().and_then(|w| Duration::try_from(w).ok());
         let refresh = (!self.freed && crate::volumes::changes(pod)).then_some(REFRESH);
-        [soonest, refresh].into_iter().flatten().min()
+        let deferred = self.local.resize_refused.as_ref().filter(|(why, _)| why == "Deferred");
+        [soonest, refresh, deferred.map(|_| RESIZE_POLL)].into_iter().flatten().min()
     }
 
     async fn orphan(&mut self, seen: &RuntimePod, now: Timestamp) -> Result<Next, Error> {
@@ -333,13 +343,7 @@ impl Worker {
         shared.end_cgroups(&self.uid).await?;
         let now = shared.ctx.clock.monotonic();
         shared.forgotten.lock().insert(self.uid.clone(), now);
-        let end = format!("_{}", self.uid);
-        for entry in std::fs::read_dir(&shared.node.log_dir).into_iter().flatten() {
-            let entry = entry?;
-            if entry.file_name().to_string_lossy().ends_with(&end) {
-                std::fs::remove_dir_all(entry.path())?;
-            }
-        }
+        crate::log_links::remove(&shared.node.log_dir, &self.uid)?;
         shared.volumes.forget(&self.uid)
     }
 
@@ -422,9 +426,13 @@ impl Worker {
                     }
                     // It may be larger than the one before it; while others have yet to shrink, the kernel may refuse.
                     let _as_large = (attempt > 0).then(|| self.bound(pod));
-                    let ending = self.inbox.ending.clone();
+                    let inbox = self.inbox.clone();
+                    let left = time_left(pod, &self.local, now)
+                        .map_or(Duration::MAX, SignedDuration::unsigned_abs);
                     tokio::select! {
-                        () = ending.cancelled() => return Ok(()),
+                        () = inbox.ending.cancelled() => return Ok(()),
+                        () = inbox.evicting.notified() => return Ok(()),
+                        () = tokio::time::sleep(left) => return Ok(()),
                         () = self.start(pod, seen, &name, attempt, &sandbox) => {}
                     }
                 }
@@ -505,6 +513,7 @@ impl Worker {
             Why::Changed => format!("Container {name} definition changed, will be restarted"),
             Why::Resized => format!("Container {name} resize requires restart"),
         };
+        self.local.stopped_for.insert(id.clone(), why);
         let sooner = self.local.stopping.contains_key(&id);
         if !sooner {
             self.tell(pod, Some(name), "Normal", "Killing", text);
@@ -516,7 +525,7 @@ impl Worker {
             .filter(|(_, c)| c.lifecycle.as_ref().is_some_and(|l| l.pre_stop.is_some()))
             .zip(run)
             .map(|((_, container), run)| {
-                let ip = ip.unwrap_or_else(|| "127.0.0.1".to_owned());
+                let ip = ip.or_else(|| self.shared.node.ips.first().cloned()).unwrap_or_default();
                 (container, run.id, ip, self.reference(pod, Some(name)))
             });
         self.stop(seen, id, Duration::from_secs(u64::try_from(grace_s).unwrap_or(0)), hook);
@@ -533,7 +542,11 @@ impl Worker {
         self.local.stopping.insert(id.clone(), end.unwrap_or(now));
         let inbox = self.inbox.clone();
         let tasks = shared.ctx.tasks.clone();
+        let is_changed = self.local.stopped_for.get(&id) == Some(&Why::Changed);
         tasks.job(async move {
+            if is_changed {
+                tokio::time::sleep(CHANGE_PAUSE).await;
+            }
             let begun = shared.ctx.clock.monotonic();
             if let Some((container, run, ip, about)) = hook {
                 pre_stop(&shared, &container, &run, &ip, grace, about).await;

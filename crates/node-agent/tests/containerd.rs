@@ -112,7 +112,7 @@ fn sandbox(scratch: &Path) -> SandboxWish {
 async fn pod(containerd: &Containerd, scratch: &Path) -> anyhow::Result<()> {
     let channel = containerd.start().await?;
     let range = ["10.213.7.0/24".to_owned()];
-    cni::write(&containerd.cni_dir(), &cni::config(&range, &containerd.cni_state_dir()))?;
+    cni::write(&containerd.cni_dir, &cni::config(&range, None, &containerd.cni_state_dir()))?;
     images::ensure_packed(&channel, images::PAUSE_IMAGE, &image("ironclad-pause")).await?;
     images::ensure_packed(&channel, images::DEMO_IMAGE, &image("ironclad-demo")).await?;
     let runtime = Runtime::new(channel);

@@ -97,7 +97,7 @@ async fn ready(containerd: &Containerd, scratch: &Path, ctx: &Context) -> anyhow
         data_dir: scratch.to_owned(),
         ..Settings::default()
     };
-    let dirs = (containerd.cni_dir(), containerd.cni_state_dir());
+    let dirs = (Some(containerd.cni_dir.clone()), containerd.cni_state_dir());
     let devices = Arc::new(Devices::new(scratch.join("device-plugins")));
     let nobody = node_agent::runtime::channel(&scratch.join("nobody"));
     let (pods, drivers) = (scratch.join("pods"), Arc::default());
@@ -118,8 +118,10 @@ async fn ready(containerd: &Containerd, scratch: &Path, ctx: &Context) -> anyhow
     let version = info["containerRuntimeVersion"].as_str().unwrap_or_default();
     ensure!(version.starts_with("containerd://"), "{info}");
     ensure!(node["spec"]["podCIDR"] == "10.213.9.0/24", "{node}");
-    let lease = api.get("coordination.k8s.io", "leases", "kube-node-lease", "n1");
-    let lease = lease.context("no lease")?;
+    let lease = || api.get("coordination.k8s.io", "leases", "kube-node-lease", "n1");
+    until(&api, "has a lease", |_| lease().is_some()).await?;
+    let lease = lease().context("no lease")?;
+    ensure!(lease["metadata"]["ownerReferences"][0]["uid"] == node["metadata"]["uid"], "{lease}");
     ensure!(lease["spec"]["holderIdentity"] == "n1", "{lease}");
 
     // Settled: nothing is written while nothing changes.

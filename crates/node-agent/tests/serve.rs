@@ -88,7 +88,7 @@ async fn whole() -> anyhow::Result<()> {
 async fn served(containerd: &Containerd, scratch: &Path, ctx: &Context) -> anyhow::Result<()> {
     let channel = containerd.start().await?;
     let range = ["10.213.8.0/24".to_owned()];
-    cni::write(&containerd.cni_dir(), &cni::config(&range, &containerd.cni_state_dir()))?;
+    cni::write(&containerd.cni_dir, &cni::config(&range, None, &containerd.cni_state_dir()))?;
     images::ensure_packed(&channel, images::PAUSE_IMAGE, &image("ironclad-pause")).await?;
     images::ensure_packed(&channel, images::DEMO_IMAGE, &image("ironclad-demo")).await?;
     let runtime = Runtime::new(channel);

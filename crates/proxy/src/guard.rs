@@ -26,7 +26,7 @@ const POD: [&str; 7] = [
     "metadata",
     "spec.nodeName",
     "spec.hostNetwork",
-    "spec.containers",
+    "spec.containers.ports",
     "status.phase",
     "status.podIP",
     "status.podIPs",

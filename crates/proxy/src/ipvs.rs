@@ -81,7 +81,7 @@ fn table(model: &Model, own: &BTreeSet<Ipv4Addr>, scheduler: &str) -> Table {
         for address in addresses {
             // The cluster's DNS leads to itself, on every node.
             let itself = service.pods.contains_key(&Target { address, port });
-            if !itself && !address.is_loopback() && !service.pods.is_empty() {
+            if !itself && !address.is_loopback() {
                 let server = Server { address, protocol: protocol.number(), port };
                 table.insert(server, service.clone());
             }
@@ -100,6 +100,7 @@ fn drain(old: &Table, new: &mut Table, busy: &BTreeSet<(Server, Target)>) {
             }
         }
     }
+    new.retain(|_, service| !service.pods.is_empty());
 }
 
 fn drains(service: &Service) -> bool {

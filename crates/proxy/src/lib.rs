@@ -112,7 +112,7 @@ async fn forward(config: &Config, channel: Channel, ctx: Context) -> anyhow::Res
         let place = Place { node: &config.node_name, zone: zone.as_deref() };
         let four = fronts.update(keys.iter().map(|key| asked(&cache, key, place, &own)));
         let six = fronts_six.update(keys.iter().map(|key| asked(&cache, key, place, &own)));
-        checks.set(&fronts.checks());
+        checks.set(&fronts_six.checks().into_iter().chain(fronts.checks()).collect());
         if cache.revision::<Node>() != seen {
             (seen, nodes) = (cache.revision::<Node>(), addresses(&cache));
         }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use daemon::Context;
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nix::sys::resource::{Resource, getrlimit};
 use nix::sys::socket::{setsockopt, sockopt};
 use parking_lot::Mutex;
 use tokio::io::copy_bidirectional_with_sizes;
@@ -27,7 +27,7 @@ mod room;
 use room::Room;
 pub(crate) use room::remove;
 
-/// Connections and UDP flows at a time. More wait until others end, or are lost if they are datagrams.
+/// Connections at a time, and UDP flows. More wait until others end, or are lost if they are datagrams.
 const CONNECTIONS_MAX: usize = 16_384;
 /// Files that the rest of the process may need.
 const FILES_LEFT: u64 = 1024;
@@ -91,6 +91,7 @@ impl Open {
 struct Shared {
     fronts: Mutex<BTreeMap<Front, Open>>,
     connections: Arc<Semaphore>,
+    flows: Arc<Semaphore>,
     ctx: Context,
 }
 
@@ -133,8 +134,8 @@ impl Relay {
         source: Option<Ipv4Addr>,
         ctx: &Context,
     ) -> anyhow::Result<Self> {
-        let connections = Arc::new(Semaphore::new(connections_max()?));
-        let shared = Shared { fronts: Mutex::default(), connections, ctx: ctx.clone() };
+        let [connections, flows] = [connections_max()?; 2].map(Semaphore::new).map(Arc::new);
+        let shared = Shared { fronts: Mutex::default(), connections, flows, ctx: ctx.clone() };
         let room = Room::new(services, source, ctx).await?;
         let (sockets, closed) = (BTreeMap::new(), BTreeSet::new());
         Ok(Self { shared: Arc::new(shared), sockets, closed, room, services })
@@ -237,11 +238,11 @@ fn served(model: Model, others: impl Fn(Ipv4Addr) -> bool) -> BTreeMap<Front, Ba
         .collect()
 }
 
-/// As many connections as there may be files for, two for each.
+/// As many connections as there may be files for, two for each, and as many flows with one.
 fn connections_max() -> anyhow::Result<usize> {
-    let (_, most) = getrlimit(Resource::RLIMIT_NOFILE).context("ask how many files may be open")?;
-    setrlimit(Resource::RLIMIT_NOFILE, most, most).context("allow more open files")?;
-    let room = usize::try_from(most.saturating_sub(FILES_LEFT) / 2).unwrap_or(usize::MAX);
+    let (most, _) = getrlimit(Resource::RLIMIT_NOFILE).context("ask how many files may be open")?;
+    let room =
+        usize::try_from(most.saturating_sub(FILES_LEFT.min(most / 2)) / 3).unwrap_or(usize::MAX);
     Ok(room.clamp(1, CONNECTIONS_MAX))
 }
 

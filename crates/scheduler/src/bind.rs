@@ -106,7 +106,7 @@ pub(crate) async fn run(
             let (others, own) = pods.partition(|p| shared.extenders.iter().any(|e| e.cares(p)));
             (world.decide(own), others)
         };
-        decided.extend(consult(&client, &shared, others).await);
+        decided.extend(consult(&client, &cache, &shared, others).await);
         let (mut placed, mut refused, mut early) = (Vec::new(), Vec::new(), Vec::new());
         let mut with_devices = Vec::new();
         for (ask, pod, placement) in decided {
@@ -184,10 +184,15 @@ async fn ask_for_volumes(client: &Client, shared: &Shared, early: &[(Ask, String
 }
 
 /// Decides for pods that extenders have a say in, one after the other.
-async fn consult(client: &Client, shared: &Shared, pods: Vec<Arc<Pod>>) -> Vec<Decided> {
+async fn consult(
+    client: &Client,
+    cache: &Cache,
+    shared: &Shared,
+    pods: Vec<Arc<Pod>>,
+) -> Vec<Decided> {
     let mut decided = Vec::new();
     for pod in pods {
-        match consult_about(client, shared, &pod).await {
+        match consult_about(client, cache, shared, &pod).await {
             Ok(one) => decided.push(one),
             Err(error) => {
                 let mut world = shared.world.lock();
@@ -209,11 +214,13 @@ async fn whole(client: &Client, key: &Key) -> Result<Value, String> {
 
 async fn consult_about(
     client: &Client,
+    cache: &Cache,
     shared: &Shared,
     pod: &Arc<Pod>,
 ) -> Result<Decided, String> {
     let object = whole(client, &Key::of(&pod.metadata)).await?;
-    let nodes = shared.world.lock().offer(pod);
+    let names = shared.world.lock().offer(pod);
+    let nodes = names.iter().filter_map(|name| cache.get("", name)).collect();
     let verdict = extend::consult(&shared.extenders, pod, &object, nodes).await?;
     let (ask, pod, mut placement) = shared.world.lock().decide_one(pod.clone(), Some(&verdict));
     // They also say whether the pods that would have to go should.

@@ -86,7 +86,7 @@ async fn work(
     leading: CancellationToken,
 ) {
     // The watches end with leadership.
-    let inner = Context { shutdown: leading.clone(), ..ctx };
+    let inner = ctx.until(leading.clone());
     let cache = news::follow(&client, !configuration.extenders.is_empty()).start(&inner);
     bind::run(client, cache, configuration, live, inner, leading).await;
 }

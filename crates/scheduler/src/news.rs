@@ -38,7 +38,7 @@ macro_rules! kinds {
                 let (hear, tell): (_, Tell<$kind>) = (hear.clone(), $tell);
                 cache.on_change::<$kind>(move |change| {
                     let (old, new) = (change.old_as(), change.new_shared());
-                    hear(&mut |world, now| tell(world, change.key, old, new, now));
+                    hear(&mut |world, now| tell(world, change.key, old, new.as_ref(), now));
                 });
             })*
         }
@@ -47,8 +47,9 @@ macro_rules! kinds {
         pub fn catch_up(cache: &Cache, world: &mut World, now: Duration) {
             $({
                 let tell: Tell<$kind> = $tell;
-                for object in cache.list::<$kind>() {
-                    tell(world, &Key::of(&object.metadata), None, Some(&object), now);
+                // One by one: all of them parsed at once would be ten times what is kept.
+                for key in cache.keys(<$kind as k8s_openapi::Resource>::KIND) {
+                    tell(world, &key, None, cache.at::<$kind>(&key).as_ref(), now);
                 }
             })*
         }

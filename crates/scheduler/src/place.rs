@@ -1,10 +1,8 @@
 //! `place(&ask, &snapshot) -> Placement`: the decision, a pure function.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
 
 use client::Key;
-use k8s_openapi::api::core::v1::Node;
 
 use crate::ask::Ask;
 use crate::filters::{Cycle, Plugin, Plugins, Refusal, named};
@@ -156,10 +154,10 @@ pub fn place_judged(
 
 /// The nodes that can run a pod as far as our own filters are concerned: enough to choose from.
 #[must_use]
-pub fn offer(ask: &Ask, snapshot: &Snapshot, start: usize) -> Vec<Arc<Node>> {
+pub fn offer(ask: &Ask, snapshot: &Snapshot, start: usize) -> Vec<String> {
     let cycle = Cycle::new(ask, snapshot);
     let sifted = sift(&cycle, start, enough(snapshot.node_count(), ask.profile.enough_percent));
-    sifted.fitting.iter().filter_map(|id| Some(snapshot.node(*id)?.node.clone())).collect()
+    sifted.fitting.iter().filter_map(|id| Some(snapshot.node(*id)?.name().to_owned())).collect()
 }
 
 /// The node that wins.

@@ -122,9 +122,11 @@ fn near(ask: &Ask, snapshot: &Snapshot, nodes: &[usize]) -> Vec<i64> {
     let Some(sums) = preferences(ask, snapshot) else { return Vec::new() };
     let sum = |id: &usize| sums.iter().filter_map(|s| s.at(snapshot, *id)).sum::<i64>();
     let sums: Vec<i64> = nodes.iter().map(sum).collect();
-    let least = sums.iter().copied().min().unwrap_or(0).min(0);
-    let most = sums.iter().copied().max().unwrap_or(0).max(0);
-    let normal = |sum: i64| if most > least { MOST * (sum - least) / (most - least) } else { 0 };
+    let least = sums.iter().copied().min().unwrap_or(0);
+    let most = sums.iter().copied().max().unwrap_or(0);
+    // In floating point as upstream, which rounds otherwise now and then.
+    let normal =
+        |sum: i64| (MOST as f64 * ((sum - least) as f64 / (most - least).max(1) as f64)) as i64;
     sums.into_iter().map(normal).collect()
 }
 

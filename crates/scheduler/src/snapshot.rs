@@ -11,6 +11,7 @@ use api::selector::LabelSelector;
 use client::Key;
 use client::fit::HostPort;
 use k8s_openapi::api::core::v1::{Node, Taint};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::ask::{Amounts, Ask, Namespaces, Shape, Takes};
 use crate::attach::Attachments;
@@ -22,7 +23,7 @@ use crate::volumes::Storage;
 /// A node and what is taken of it.
 #[derive(Debug, Clone)]
 pub struct NodeState {
-    /// The object.
+    /// Name, labels and spec of the object.
     pub node: Arc<Node>,
     /// Whether it is cordoned or has taints. Few are, and this is known without a look at the object.
     pub guarded: bool,
@@ -62,13 +63,15 @@ impl NodeState {
         self.node.spec.as_ref().and_then(|s| s.taints.as_deref()).unwrap_or_default()
     }
 
-    fn read(&mut self, node: Arc<Node>) {
+    fn read(&mut self, node: &Node) {
         let allocatable = node.status.as_ref().and_then(|s| s.allocatable.as_ref());
         self.allocatable = Amounts::read(allocatable);
         self.pods_max = usize::try_from(self.allocatable.of("pods")).unwrap_or(0);
         let spec = node.spec.as_ref();
         self.guarded = spec.is_some_and(|s| s.taints.is_some() || s.unschedulable == Some(true));
-        self.node = node;
+        let (name, labels) = (node.metadata.name.clone(), node.metadata.labels.clone());
+        let metadata = ObjectMeta { name, labels, ..ObjectMeta::default() };
+        self.node = Arc::new(Node { metadata, spec: node.spec.clone(), status: None });
     }
 
     /// A pod is on it from now on.
@@ -271,7 +274,7 @@ impl Snapshot {
             ports: BTreeMap::new(),
             pods: Vec::new(),
         });
-        state.read(node);
+        state.read(&node);
         if self.awaited.remove(&name).is_some() {
             // Pods may have been heard of before their node.
             let waiting: Vec<_> =

@@ -372,7 +372,7 @@ impl World {
     }
 
     /// The nodes that extenders are to be asked about.
-    pub fn offer(&mut self, pod: &Pod) -> Vec<Arc<Node>> {
+    pub fn offer(&mut self, pod: &Pod) -> Vec<String> {
         let ask = self.snapshot.ask(pod);
         offer(&ask, &self.snapshot, self.next)
     }

@@ -135,13 +135,7 @@ where
 }
 
 /// All services of a member, with health and reflection.
-///
-/// # Errors
-/// When the descriptors of the services cannot be read, which is a mistake of ours.
-pub(crate) async fn routes(services: &Services) -> anyhow::Result<Routes> {
-    let reflection = tonic_reflection::server::Builder::configure()
-        .register_encoded_file_descriptor_set(wire::DESCRIPTORS)
-        .build_v1()?;
+pub(crate) async fn routes(services: &Services) -> Routes {
     let (health, health_service) = tonic_health::server::health_reporter();
     health.set_serving::<KvServer<Services>>().await;
     health.set_service_status("", tonic_health::ServingStatus::Serving).await;
@@ -161,9 +155,9 @@ pub(crate) async fn routes(services: &Services) -> anyhow::Result<Routes> {
         .add_service(maintenance)
         .add_service(AuthServer::with_interceptor(services.clone(), votes))
         .add_service(health_service)
-        .add_service(reflection)
+        .add_service(daemon::Reflection::new(wire::DESCRIPTORS))
         .prepare();
-    Ok(Routes { kv, others, calls: Calls::new(&services.ctx.metrics) })
+    Routes { kv, others, calls: Calls::new(&services.ctx.metrics) }
 }
 
 /// What other members and those that join ask of a member.

@@ -137,7 +137,7 @@ async fn opened(config: &Config, ctx: &Context) -> anyhow::Result<Store> {
             () = work => {}
         }
     });
-    Ok(Store { routes: routes(&services).await?, engine: engine.clone() })
+    Ok(Store { routes: routes(&services).await, engine: engine.clone() })
 }
 
 async fn until_somebody_leads(engine: &Engine, ctx: &Context) -> anyhow::Result<()> {

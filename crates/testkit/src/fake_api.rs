@@ -481,6 +481,12 @@ impl Objects for FakeApi {
     ) -> Result<Response<pb::BatchReply>, Status> {
         let items = r.into_inner().items.into_iter().map(|item| {
             let (id, mut patch) = (id(item.key.as_ref())?, json_of(&item.merge_patch)?);
+            // Lists are replaced here, whatever a strategic patch says of them.
+            let fields =
+                patch["status"].as_object_mut().into_iter().flat_map(|all| all.values_mut());
+            fields
+                .filter_map(Value::as_array_mut)
+                .for_each(|list| list.retain(|one| one["$patch"].is_null()));
             if !item.uid.is_empty() {
                 patch["metadata"]["uid"] = json!(item.uid);
             }

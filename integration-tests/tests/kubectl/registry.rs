@@ -8,7 +8,7 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use node_agent::images::{Archive, Blob, pack};
+use node_agent::images::{Archive, pack};
 
 /// Serves the static program at `path` as image `web:1`, until the test ends; returns the image's full name.
 ///
@@ -17,7 +17,7 @@ use node_agent::images::{Archive, Blob, pack};
 pub(crate) fn serve(path: &Path, user: &str, password: &str) -> anyhow::Result<String> {
     let listener = TcpListener::bind(SocketAddr::from(([127, 0, 0, 1], 0)))?;
     let name = format!("{}/web:1", listener.local_addr()?);
-    let archive = Arc::new(pack(&name, &std::fs::read(path)?, "web")?);
+    let archive = Arc::new(pack(&name, path, "web")?);
     let wanted = format!("Basic {}", STANDARD.encode(format!("{user}:{password}")));
     std::thread::Builder::new().name("registry".to_owned()).spawn(move || {
         for stream in listener.incoming().flatten() {
@@ -54,31 +54,31 @@ fn answer(mut stream: &TcpStream, archive: &Archive, wanted: &str) -> anyhow::Re
         "HTTP/1.1 {state}\r\n{head}Connection: close\r\nContent-Length: {length}\r\n\r\n"
     )?;
     if verb != "HEAD" {
-        stream.write_all(body)?;
+        stream.write_all(&body)?;
     }
     Ok(())
 }
 
-type Page<'a> = (&'static str, String, &'a [u8]);
+type Page = (&'static str, String, Vec<u8>);
 
-fn stranger() -> Page<'static> {
-    ("401 Unauthorized", "WWW-Authenticate: Basic realm=\"test\"\r\n".to_owned(), b"{}")
+fn stranger() -> Page {
+    ("401 Unauthorized", "WWW-Authenticate: Basic realm=\"test\"\r\n".to_owned(), "{}".into())
 }
 
-fn page<'a>(path: &str, archive: &'a Archive) -> Page<'a> {
+fn page(path: &str, archive: &Archive) -> Page {
     let Some((_, root)) = archive.roots.first() else {
-        return ("404 Not Found", String::new(), b"");
+        return ("404 Not Found", String::new(), Vec::new());
     };
     let wanted = path.rsplit('/').next().unwrap_or_default();
     let digest = if path.ends_with("/manifests/1") { &root.digest } else { wanted };
-    match archive.blobs.get(digest) {
-        Some(Blob::Memory(bytes)) => {
+    match archive.blobs.get(digest).map(|blob| blob.piece(0, usize::MAX)) {
+        Some(Ok(bytes)) => {
             let kind =
                 if *digest == root.digest { &root.media_type } else { "application/octet-stream" };
             let head = format!("Content-Type: {kind}\r\nDocker-Content-Digest: {digest}\r\n");
             ("200 OK", head, bytes)
         }
-        _ if path == "/v2/" => ("200 OK", String::new(), b"{}"),
-        _ => ("404 Not Found", String::new(), b"{}"),
+        _ if path == "/v2/" => ("200 OK", String::new(), "{}".into()),
+        _ => ("404 Not Found", String::new(), "{}".into()),
     }
 }

@@ -1,14 +1,13 @@
 //! Pods of several machines that speak IPv6: beside IPv4, and without it.
 
-use std::fs::{File, read_to_string};
+use std::fs::read_to_string;
 use std::io::Read as _;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 
 use integration_tests::container;
-use integration_tests::neighbour::addition;
+use integration_tests::neighbour::{addition, within};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
-use nix::sched::{CloneFlags, setns};
 
 use super::*;
 
@@ -57,19 +56,6 @@ impl Probe {
         let connect = move || TcpStream::connect_timeout(&SocketAddr::new(to, PORT), SILENCE);
         Ok(within(&self.network(), connect)?.is_ok())
     }
-}
-
-/// Does something in another network.
-fn within<T: Send>(network: &str, job: impl FnOnce() -> T + Send) -> anyhow::Result<T> {
-    let network = File::open(network)?;
-    std::thread::scope(|scope| {
-        let job = scope.spawn(|| {
-            // This thread is of no other use afterwards.
-            setns(network, CloneFlags::CLONE_NEWNET)?;
-            anyhow::Ok(job())
-        });
-        job.join().expect("the job does not panic")
-    })
 }
 
 /// From where somebody at `to` sees a connection come.
@@ -194,6 +180,8 @@ pub(super) async fn both() -> anyhow::Result<()> {
     ensure!(routes.contains(&direct) && routes.contains("dev ironclad.vxlan"), "{routes}");
 
     // What a pod knows of itself.
+    let link = pods[1].run("ip link show eth0")?;
+    ensure!(link.contains("mtu 1450 "), "no room for the tunnel: {link}");
     let own: Vec<String> = pods[1].addresses.iter().map(ToString::to_string).collect();
     let hosts = read_to_string(format!("/proc/{}/root/etc/hosts", pods[1].pid))?;
     ensure!(own.len() == 2 && own.iter().all(|ip| hosts.contains(ip.as_str())), "{hosts}");

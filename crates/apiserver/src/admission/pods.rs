@@ -2,6 +2,7 @@
 
 use api::error::ApiError;
 use api::object::{Map, Value};
+use api::quantity::Quantity;
 
 use super::Review;
 
@@ -113,16 +114,29 @@ pub(super) fn one_default_priority(review: &Review<'_>) -> Result<(), ApiError> 
     }
 }
 
-/// A pod is resized only on a node that is there to say what it can do.
+/// A pod is resized only on a node that is there, and to no more than all that the node has.
 pub(super) fn validate_resize(review: &Review<'_>) -> Result<(), ApiError> {
     let resized = review.resource.plural == "pods" && review.request.subresource == "resize";
     let Some(old) = review.old.filter(|_| resized) else { return Ok(()) };
     let node = review.object.str_at(&["spec", "nodeName"]).unwrap_or("");
-    let there = || review.api.cache.shelf("minions").get(node).is_some();
-    if node.is_empty() || old.get("spec") == review.object.get("spec") || there() {
+    if node.is_empty() || old.get("spec") == review.object.get("spec") {
         return Ok(());
     }
-    Err(review.forbidden(format!("node {node:?} not found")))
+    let Some(found) = review.api.cache.shelf("minions").get(node) else {
+        return Err(review.forbidden(format!("node {node:?} not found")));
+    };
+    let (node, wanted) = (found.tree(), api::quota::pod_total(&review.object["spec"], "requests"));
+    let lacking = |name: &str| {
+        let amount = if name == "cpu" { Quantity::milli_value } else { Quantity::value };
+        let has = amount(Quantity::parse(node["status"]["allocatable"][name].text()).ok()?);
+        let asked = amount(*wanted.get(name)?);
+        (asked > has).then(|| format!("{name}, requested: {asked}, allocatable: {has}"))
+    };
+    let lacking = ["cpu", "memory"].into_iter().filter_map(lacking).collect::<Vec<_>>().join("; ");
+    if lacking.is_empty() {
+        return Ok(());
+    }
+    Err(review.forbidden(format!("node didn't have enough allocatable resources: {lacking}")))
 }
 
 /// A pod that comes with its node is labelled with where that is, as others are when they are bound.

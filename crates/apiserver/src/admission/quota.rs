@@ -20,7 +20,7 @@ const MANAGER: &str = "kube-apiserver";
 /// Adds what the write of `object` uses to the quotas that count it.
 ///
 /// # Errors
-/// 403 when a quota has not that much left, or is not counted yet.
+/// 403 when a quota has not that much left. As upstream, it holds from its first status on.
 pub(crate) fn claim(
     api: &Api,
     resource: &Resource,
@@ -47,7 +47,7 @@ pub(crate) fn claim(
         }
         let before =
             old.filter(|old| covers(&quota, plural, old)).map(|old| usage(group, plural, old));
-        let wanted = more(&now, before.as_ref(), &quota["spec"]["hard"]);
+        let wanted = more(&now, before.as_ref(), &quota["status"]["hard"]);
         let refuse = |message: String| ApiError::Forbidden {
             resource: resource.resource_name(),
             name: api::meta::name(object).to_owned(),
@@ -57,7 +57,7 @@ pub(crate) fn claim(
         let name = api::meta::name(&quota).to_owned();
         if plural == "pods"
             && old.is_none()
-            && let Some(missing) = unsaid(&quota["spec"]["hard"], &object["spec"])
+            && let Some(missing) = unsaid(&quota["status"]["hard"], &object["spec"])
         {
             return Err(refuse(format!("failed quota: {name}: {missing}")));
         }

@@ -228,8 +228,9 @@ pub(super) fn options(review: &Review<'_>) -> (bool, Value) {
     };
     match &review.request.action {
         Action::Create { options, .. } => write("CreateOptions", options),
-        Action::Update { options, .. } => write("UpdateOptions", options),
-        Action::Patch { options, .. } => write("PatchOptions", options),
+        Action::Update { options, .. } | Action::Patch { options, .. } => {
+            write(if review.old.is_some() { "UpdateOptions" } else { "CreateOptions" }, options)
+        }
         Action::Delete(given) | Action::DeleteCollection { options: given, .. } => {
             let mut options = of("DeleteOptions", given.dry_run);
             if let Some(grace_s) = given.grace_s {
@@ -334,12 +335,14 @@ impl Scene {
 
     /// Whether all conditions are met under which a policy or webhook wants to be asked.
     pub(super) fn meets(&self, conditions: &Value) -> Result<bool, Error> {
+        let mut all = Ok(true);
         for condition in conditions.items() {
-            if !self.holds(condition["expression"].text())? {
-                return Ok(false);
+            match self.holds(condition["expression"].text()) {
+                Ok(false) => return Ok(false),
+                one => all = all.and(one),
             }
         }
-        Ok(true)
+        all
     }
 
     /// Reckons a policy's variables.

@@ -11,6 +11,7 @@ use crate::request::{Action, Object, Outcome, Request};
 const MINUTES_10: i64 = 600;
 const YEAR: i64 = 365 * 86400;
 const LIFE_DEFAULT_S: i64 = 3600;
+const LIFE_PROJECTED_S: i64 = 3607;
 const LIFE_MAX_S: i64 = 1 << 32;
 
 /// Answers `create` of a token.
@@ -48,9 +49,13 @@ pub(crate) async fn create(api: &Api, request: &Request) -> Result<Outcome, ApiE
         ..Bound::default()
     };
     bind(api, request, &asked, &mut bound).await?;
+    // Some programs read their token once. As upstream, the one that every pod gets lasts longer than it says; it ends with the pod.
+    let is_usual = life_s == LIFE_PROJECTED_S
+        && bound.pod.is_some()
+        && audiences == api.authenticator.audiences;
     let claims = Claims {
         aud: audiences.clone(),
-        exp: now.as_second() + life_s,
+        exp: now.as_second() + if is_usual { YEAR } else { life_s },
         iat: now.as_second(),
         iss: api.authenticator.signer.issuer().to_owned(),
         jti: uuid::Uuid::new_v4().to_string(),

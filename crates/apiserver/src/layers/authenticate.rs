@@ -6,7 +6,7 @@ use std::sync::Arc;
 use api::error::ApiError;
 use auth::User;
 use auth::token::{Claims, Reference, Signer};
-use daemon::tls::{PeerCertificates, PeerNamed};
+use daemon::tls::Peer;
 use http::HeaderMap;
 use http::request::Parts;
 
@@ -58,12 +58,11 @@ impl Authenticator {
                 return self.bearer(token.trim()).map(Arc::new);
             }
         }
-        if let Some(certificates) = parts.extensions.get::<PeerCertificates>()
-            && let Some(leaf) = certificates.0.first()
+        if let Some(peer) = parts.extensions.get::<Peer>()
+            && let Some(leaf) = peer.certificate()
         {
             let read = || User::from_certificate(leaf).map(Arc::new);
-            let named = parts.extensions.get::<PeerNamed>();
-            let user = named.and_then(|named| named.get_or_make(read)).unwrap_or_else(read);
+            let user = peer.get_or_make(read).unwrap_or_else(read);
             return user.ok_or(ApiError::Unauthorized);
         }
         Ok(Arc::new(User::anonymous()))

@@ -108,7 +108,9 @@ fn decode(body: &Body, resource: &Resource) -> Result<Decoded, ApiError> {
 fn check_kind(value: &Value, resource: &Resource) -> Result<(), ApiError> {
     let (version, kind) = api::meta::type_meta(value);
     let expected = resource.api_version();
-    if kind == resource.kind && version == expected {
+    // Tools that drain nodes still send it.
+    let is_old_eviction = (kind, version) == ("Eviction", "policy/v1beta1");
+    if kind == resource.kind && (version == expected || is_old_eviction) {
         return Ok(());
     }
     let (group, number) = api::catalog::split_api_version(version);

@@ -74,9 +74,11 @@ impl Api {
                 Some(entry) => self.deletion(request, options, entry).await,
             };
             let (step, old) = match decided {
-                Err(_) if !fresh => {
-                    current = self.stored(resource, &request.namespace, &request.name).await?;
+                Err(error) if !fresh => {
                     fresh = true;
+                    if !self.refresh(request, &mut current).await? {
+                        return Err(error);
+                    }
                     continue;
                 }
                 decided => decided?,

@@ -6,7 +6,7 @@ use api::catalog::Resource;
 use api::codec::text::Keep;
 use api::error::{ApiError, FieldErrors};
 use api::object::Value;
-use api::selector::{FieldSelector, LabelSelector};
+use api::selector::{FieldSelector, LabelSelector, field_text};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
@@ -68,7 +68,10 @@ impl Filter {
         self.labels.matches_with(label)
             && self.fields.requirements.iter().all(|wanted| {
                 let found = view.at(&["fields", &wanted.field]).and_then(Value::as_str);
-                (found.unwrap_or("") == wanted.value) == wanted.equals
+                // The view may be of the other group of Events, or older than a definition's selectable field.
+                let anew =
+                    || field_text(&self.resource, &entry.parse(), &wanted.field) == wanted.value;
+                found.map_or_else(anew, |found| found == wanted.value) == wanted.equals
             })
     }
 }
@@ -95,7 +98,7 @@ pub(crate) fn view(resource: &Resource, object: &Value) -> Value {
         .into_iter()
         .chain(resource.selectable.iter().map(|f| f.label.as_ref()))
     {
-        let text = api::selector::field_text(resource, object, label);
+        let text = field_text(resource, object, label);
         view.set_at(&["fields", label], text);
     }
     view
@@ -267,6 +270,10 @@ impl Api {
             self.cache.wait(revision).await;
             shelf.changed() > revision
         };
+        if !past && !after.is_empty() {
+            // A token expires with its revision, also while nothing changes.
+            self.past(resource, &request.namespace, &after, revision, 1).await?;
+        }
         let mut unread = 0;
         let (found, changed) = if past {
             // One more than a page shows whether it is the last.

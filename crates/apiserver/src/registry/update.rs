@@ -233,6 +233,17 @@ impl Api {
         self.modify(request, change, &track, options.dry_run).await
     }
 
+    /// Replaces what the cache had by what the store has. Whether it was behind: only then are webhooks asked again.
+    pub(super) async fn refresh(
+        &self,
+        request: &Request,
+        current: &mut Option<std::sync::Arc<Entry>>,
+    ) -> Result<bool, ApiError> {
+        let stored = self.stored(&request.resource, &request.namespace, &request.name).await?;
+        let before = std::mem::replace(current, stored);
+        Ok(before.map(|entry| entry.revision) != current.as_ref().map(|entry| entry.revision))
+    }
+
     /// Runs `change` on the object as it is and stores the result, again while others write at the same time.
     pub(crate) async fn modify(
         &self,
@@ -258,16 +269,17 @@ impl Api {
             let old = old.map(|entry| super::list::parsed(resource, &entry));
             let decided = self.decide(request, old.as_ref(), &change, track).await;
             let decided = match decided {
-                Err(_) if !fresh => {
-                    // The cache may be behind: decide again on what the store has.
-                    current = stored().await?;
+                Err(error) if !fresh => {
                     fresh = true;
+                    if !self.refresh(request, &mut current).await? {
+                        return Err(error);
+                    }
                     continue;
                 }
                 decided => decided?,
             };
             let Decided { object, pinned } = decided;
-            let (Some(entry), Some(old)) = (&current, old) else {
+            let (Some(entry), Some(old)) = (&current.clone(), old) else {
                 match Box::pin(self.insert_instead(request, object, track, dry_run)).await {
                     // Somebody else was faster: now there is something to change.
                     Err(ApiError::AlreadyExists { .. }) => current = stored().await?,
@@ -279,9 +291,10 @@ impl Api {
             let unchanged = same(&object, &old)
                 && (resource.form.is_none() || entry.is_of(&resource.storage_api_version()));
             let committed = if unchanged {
-                if !fresh && !dry_run {
-                    current = stored().await?;
-                    fresh = true;
+                if !std::mem::replace(&mut fresh, true)
+                    && !dry_run
+                    && self.refresh(request, &mut current).await?
+                {
                     continue;
                 }
                 Committed::Done(entry.clone())

@@ -29,13 +29,20 @@ pub async fn run(client: Client, executor: Executor, ctx: Context, leading: Canc
         )
         .start(&ctx);
     tokio::join!(
-        controller::run::<TokenCleaner>(
+        controller::run(
+            controller::Row::of::<TokenCleaner>(),
             cache.clone(),
             executor.clone(),
             ctx.clone(),
             leading.clone()
         ),
-        controller::run::<BootstrapSigner>(cache, executor, ctx.clone(), leading),
+        controller::run(
+            controller::Row::of::<BootstrapSigner>(),
+            cache,
+            executor,
+            ctx.clone(),
+            leading
+        ),
     );
 }
 

@@ -64,8 +64,10 @@ impl Controller for Deployments {
             adopters::<Deployment, ReplicaSet>(cache, changed, |of, set| picks(selector(of), set))
         }),
         Wake::keys("Pod", |cache, changed| {
-            // Only deletions matter, to those who wait for old pods to go.
-            let Some(pod) = changed.old_as::<Pod>().filter(|_| changed.new.is_none()) else {
+            // Only ends matter, to those who wait for old pods to go.
+            let Some(pod) =
+                changed.old_as::<Pod>().filter(|_| changed.new_as().is_none_or(is_ended))
+            else {
                 return Vec::new();
             };
             let owners = pod.metadata.owner_references.iter().flatten();
@@ -92,7 +94,8 @@ impl Controller for Deployments {
             sets.iter().filter(|set| Some(&set.metadata.uid) != new.as_ref()).any(|set| {
                 let pods =
                     cache.find::<Pod>("owner", set.metadata.uid.as_deref().unwrap_or_default());
-                pods.iter().any(|pod| !is_ended(pod))
+                set.status.as_ref().is_some_and(|s| s.replicas > 0)
+                    || pods.iter().any(|pod| !is_ended(pod))
             });
         let name = set_name(&deployment);
         let collision = new.is_none() && cache.get::<ReplicaSet>(&key.namespace, &name).is_some();

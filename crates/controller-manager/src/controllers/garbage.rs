@@ -77,12 +77,26 @@ struct Partial {
 struct Node {
     kind: Arc<Kind>,
     key: Key,
+    revision: i64,
     deleting: bool,
     finalizers: Vec<String>,
     owners: Vec<Owner>,
 }
 
 impl Node {
+    fn read(kind: &Arc<Kind>, object: &pb::Object) -> Self {
+        let Partial { mut metadata } = serde_json::from_slice(&object.json).unwrap_or_default();
+        metadata.owner_references.shrink_to_fit();
+        Self {
+            kind: kind.clone(),
+            key: Key::new(object.namespace.clone(), object.name.clone()),
+            revision: object.revision,
+            deleting: metadata.deletion_timestamp.is_some(),
+            finalizers: metadata.finalizers,
+            owners: metadata.owner_references,
+        }
+    }
+
     fn waits_for(&self, finalizer: &str) -> bool {
         self.deleting && self.finalizers.iter().any(|f| f == finalizer)
     }
@@ -92,9 +106,9 @@ impl Node {
 #[derive(Debug, Clone, PartialEq)]
 enum Step {
     /// Delete it, with this propagation policy, if it is true that the owners are gone.
-    Delete { kind: Arc<Kind>, key: Key, uid: String, propagation: &'static str, gone: Vec<Owner> },
+    Delete { node: Node, uid: String, propagation: &'static str, gone: Vec<Owner> },
     /// Take a finalizer off.
-    Unfinalize { kind: Arc<Kind>, key: Key, uid: String, finalizers: Vec<String> },
+    Unfinalize { kind: Arc<Kind>, key: Key, uid: String, finalizer: &'static str },
     /// Take owners off, if it is true that those in `gone` are.
     Disown { kind: Arc<Kind>, key: Key, uid: String, owners: Vec<String>, gone: Vec<Owner> },
     /// Its owners need not wait for it.
@@ -138,8 +152,11 @@ impl Graph {
 
     fn put(&mut self, uid: &str, node: Node) {
         // Most changes of an object are none to us.
-        if self.nodes.get(uid) == Some(&node) {
-            return;
+        if let Some(old) = self.nodes.get_mut(uid) {
+            old.revision = node.revision;
+            if *old == node {
+                return;
+            }
         }
         self.unlink(uid);
         // An owner that it no longer has may have waited for just that.
@@ -245,10 +262,10 @@ impl Graph {
         let waits = !leaving.is_empty() && self.children(&uid).next().is_some();
         if waits && self.children(&uid).any(|(_, child)| child.waits_for(FOREGROUND)) {
             // Perhaps a circle, in which each would wait for the next.
-            steps.push(Step::Unblock { kind: kind.clone(), key: key.clone(), uid: uid.clone() });
+            steps.push(Step::Unblock { kind, key, uid: uid.clone() });
         }
         let propagation = if waits { "Foreground" } else { "Background" };
-        steps.push(Step::Delete { kind, key, uid, propagation, gone });
+        steps.push(Step::Delete { node: node.clone(), uid, propagation, gone });
         steps
     }
 
@@ -287,13 +304,12 @@ impl Graph {
     }
 }
 
-fn without(uid: &str, node: &Node, finalizer: &str) -> Step {
-    let finalizers = node.finalizers.iter().filter(|f| *f != finalizer).cloned().collect();
+fn without(uid: &str, node: &Node, finalizer: &'static str) -> Step {
     Step::Unfinalize {
         kind: node.kind.clone(),
         key: node.key.clone(),
         uid: uid.to_owned(),
-        finalizers,
+        finalizer,
     }
 }
 
@@ -455,7 +471,8 @@ async fn settle(shared: &Shared, uid: String, steps: Vec<Step>) -> Option<String
 
 async fn act(shared: &Shared, step: &Step) -> Result<(), Unsettled> {
     let client = &shared.client;
-    if let Step::Delete { key, gone, .. } | Step::Disown { key, gone, .. } = step {
+    if let Step::Delete { node: Node { key, .. }, gone, .. } | Step::Disown { key, gone, .. } = step
+    {
         for owner in gone {
             if shared.kinds.is_there(client, owner, &key.namespace).await? {
                 // The graph hears of it in its time.
@@ -464,45 +481,66 @@ async fn act(shared: &Shared, step: &Step) -> Result<(), Unsettled> {
         }
     }
     match step {
-        Step::Delete { kind, key, uid, propagation, .. } => {
-            let how = Delete { uid: uid.clone(), propagation, ..Delete::default() };
-            client.delete_raw(kind, key, how).await?;
+        Step::Delete {
+            node: Node { kind, key, revision, owners, .. }, uid, propagation, ..
+        } => {
+            let delete = |revision: i64| {
+                let (uid, resource_version) = (uid.clone(), revision.to_string());
+                client.delete_raw(
+                    kind,
+                    key,
+                    Delete { uid, resource_version, propagation, grace_period_s: None },
+                )
+            };
+            match delete(*revision).await {
+                // It may have got another owner since.
+                Err(error) if error.is_conflict() => {
+                    let now =
+                        Node::read(kind, &client.get_raw(kind, &key.namespace, &key.name).await?);
+                    if now.owners == *owners {
+                        delete(now.revision).await?;
+                    }
+                }
+                done => drop(done?),
+            }
         }
-        Step::Unfinalize { kind, key, uid, finalizers } => {
-            let patch = Patch::Merge(json!({"metadata": {"uid": uid, "finalizers": finalizers}}));
-            client.patch_raw(kind, key, "", patch).await?;
+        Step::Unfinalize { kind, key, uid, finalizer } => {
+            edit(client, kind, key, uid, "finalizers", |all| all.retain(|f| f != finalizer))
+                .await?;
         }
         Step::Disown { kind, key, uid, owners, .. } => {
-            own(client, kind, key, uid, |all| {
+            edit(client, kind, key, uid, "ownerReferences", |all| {
                 all.retain(|owner| !owners.iter().any(|uid| owner["uid"] == *uid));
             })
             .await?;
         }
         Step::Unblock { kind, key, uid } => {
             let unblock = |owner: &mut Value| owner["blockOwnerDeletion"] = json!(false);
-            own(client, kind, key, uid, |all| all.iter_mut().for_each(unblock)).await?;
+            edit(client, kind, key, uid, "ownerReferences", |all| all.iter_mut().for_each(unblock))
+                .await?;
         }
     }
     Ok(())
 }
 
-/// Changes the owners that an object names.
-async fn own(
+/// Changes a list in the metadata of an object, unless somebody else changes the object meanwhile.
+async fn edit(
     client: &Client,
     kind: &Kind,
     key: &Key,
     uid: &str,
+    list: &str,
     change: impl FnOnce(&mut Vec<Value>),
 ) -> Result<(), client::Error> {
     let object = client.get_raw(kind, &key.namespace, &key.name).await?;
     let mut value: Value = serde_json::from_slice(&object.json).unwrap_or_default();
-    let mut owners = match value["metadata"]["ownerReferences"].take() {
-        Value::Array(owners) => owners,
+    let mut items = match value["metadata"][list].take() {
+        Value::Array(items) => items,
         _ => Vec::new(),
     };
-    change(&mut owners);
+    change(&mut items);
     let version = &value["metadata"]["resourceVersion"];
-    let metadata = json!({"uid": uid, "resourceVersion": version, "ownerReferences": owners});
+    let metadata = json!({"uid": uid, "resourceVersion": version, list: items});
     client.patch_raw(kind, key, "", Patch::Merge(json!({ "metadata": metadata }))).await.map(drop)
 }
 
@@ -565,7 +603,7 @@ impl Follower {
                 if let Some(seen) = &mut seen {
                     seen.insert(object.uid.clone());
                 }
-                graph.put(&object.uid, self.node(&object));
+                graph.put(&object.uid, Node::read(&self.kind, &object));
             }
             if !graph.dirty.is_empty() {
                 self.shared.woken.notify_one();
@@ -577,17 +615,6 @@ impl Follower {
         }
         Ok(())
     }
-
-    fn node(&self, object: &pb::Object) -> Node {
-        let partial: Partial = serde_json::from_slice(&object.json).unwrap_or_default();
-        Node {
-            kind: self.kind.clone(),
-            key: Key::new(object.namespace.clone(), object.name.clone()),
-            deleting: partial.metadata.deletion_timestamp.is_some(),
-            finalizers: partial.metadata.finalizers,
-            owners: partial.metadata.owner_references,
-        }
-    }
 }
 
 #[cfg(test)]
@@ -598,6 +625,7 @@ mod tests {
         Node {
             kind: Arc::new(Kind::of::<k8s_openapi::api::core::v1::Pod>()),
             key: Key::new("ns", name),
+            revision: 1,
             deleting: finalizer.is_some(),
             finalizers: finalizer.into_iter().map(str::to_owned).collect(),
             owners: owners
@@ -613,10 +641,10 @@ mod tests {
 
     fn steps(graph: &Graph, uid: &str) -> Vec<String> {
         let name = |step: &Step| match step {
-            Step::Delete { key, propagation, gone, .. } if gone.is_empty() => {
+            Step::Delete { node: Node { key, .. }, propagation, gone, .. } if gone.is_empty() => {
                 format!("delete {} {propagation}", key.name)
             }
-            Step::Delete { key, gone, .. } => {
+            Step::Delete { node: Node { key, .. }, gone, .. } => {
                 format!("ask for {}, delete {}", gone[0].uid, key.name)
             }
             Step::Unfinalize { key, .. } => format!("unfinalize {}", key.name),

@@ -17,6 +17,7 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use serde_json::{Value, json};
 
+use self::strays::{tracked, tracking, untrack};
 use crate::pods::{
     adopters, claim, is_active, is_ended, is_ready, orphans, phase, picks, rank_for_deletion,
 };
@@ -104,19 +105,12 @@ impl Controller for Jobs {
             return expire(plan, job, spec, now);
         }
         let (plan, own) = claim(Plan::new(), job, selector(job), &seen.own, &seen.orphans);
+        if !plan.is_empty() {
+            return tracking(plan);
+        }
         let status = job.status.clone().unwrap_or_default();
         Turn { job, spec, status: &status, pods: &own, now }.run(plan)
     }
-}
-
-fn tracked(pod: &Pod) -> bool {
-    pod.metadata.finalizers.iter().flatten().any(|f| f == TRACKING)
-}
-
-/// Takes the finalizer away.
-fn untrack(pod: &Pod) -> Action {
-    let gone = json!({"metadata": {"$deleteFromPrimitiveList/finalizers": [TRACKING]}});
-    Action::strategic(pod, gone)
 }
 
 /// Deletes a Job that has been finished for as long as it says.

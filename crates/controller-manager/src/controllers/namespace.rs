@@ -41,13 +41,14 @@ const CONDITIONS: [[&str; 3]; 5] = [
 
 /// Empties namespaces until `leading` ends.
 pub async fn run(client: Client, cache: Cache, ctx: Context, leading: CancellationToken) {
-    let mut changes = cache.changes();
+    let (changed, mut changes) = tokio::sync::watch::channel(());
+    cache.on_change::<Namespace>(move |_| changed.send_replace(()));
     let mut working = BTreeSet::new();
     let (done, mut ended) = tokio::sync::mpsc::channel::<Key>(64);
     loop {
         for namespace in cache.list::<Namespace>() {
             let key = Key::of(&namespace.metadata);
-            if namespace.metadata.deletion_timestamp.is_none() || !working.insert(key.clone()) {
+            if !waits(&namespace) || !working.insert(key.clone()) {
                 continue;
             }
             let (client, leading, done) = (client.clone(), leading.clone(), done.clone());
@@ -69,6 +70,12 @@ pub async fn run(client: Client, cache: Cache, ctx: Context, leading: Cancellati
     }
 }
 
+/// Whether a namespace waits for us to empty it.
+fn waits(namespace: &Namespace) -> bool {
+    let mut finalizers = namespace.spec.iter().flat_map(|spec| spec.finalizers.iter().flatten());
+    namespace.metadata.deletion_timestamp.is_some() && finalizers.any(|f| f == FINALIZER)
+}
+
 /// Deletes all there is in a namespace, again and again until nothing is left.
 async fn empty(client: &Client, clock: &Clock, name: &str) {
     let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MOST);
@@ -85,9 +92,13 @@ async fn empty(client: &Client, clock: &Clock, name: &str) {
 
 /// Deletes what can be deleted now and says what is left; whether that was all.
 async fn look(client: &Client, clock: &Clock, name: &str) -> Result<bool, client::Error> {
+    // The cache may still show an earlier one of this name.
+    let mut namespace: Namespace = client.get("", name).await?;
+    if !waits(&namespace) {
+        return Ok(true);
+    }
     let mut left = Left::default();
     left.sweep(client, name).await;
-    let mut namespace: Namespace = client.get("", name).await?;
     let present = namespace.status.as_ref().and_then(|s| s.conditions.clone()).unwrap_or_default();
     let conditions = left.conditions(&present, clock.now());
     if conditions != present {

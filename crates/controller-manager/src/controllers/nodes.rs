@@ -265,7 +265,7 @@ impl Controller for NodeLifecycle {
         let node = cache.at::<Node>(key)?;
         let pulses = PULSES.read().clone()?;
         let silence = pulses.heard.lock().silence(&key.name, pulses.clock.monotonic());
-        let fine = silence <= GRACE && ready_status(&node) == "True";
+        let fine = silence <= GRACE && matches!(ready_status(&node), "True" | "");
         let turn = if fine { None } else { pulses.turn(&node) };
         Some(SeenNode { node, silence, turn })
     }
@@ -298,8 +298,9 @@ fn conditions(node: &Node) -> &[NodeCondition] {
     node.status.as_ref().and_then(|s| s.conditions.as_deref()).unwrap_or_default()
 }
 
+/// Empty for a node that has not reported yet, which is lost only once it has been silent for as long as any other.
 pub(super) fn ready_status(node: &Node) -> &str {
-    conditions(node).iter().find(|c| c.type_ == "Ready").map_or("Unknown", |c| c.status.as_str())
+    conditions(node).iter().find(|c| c.type_ == "Ready").map_or("", |c| c.status.as_str())
 }
 
 /// Since when a node has not been ready.
@@ -343,8 +344,8 @@ fn taints(node: &Node, ready: &str, evict: bool, now: Timestamp) -> Option<Actio
     let mut wanted: Vec<(&str, &str)> = Vec::new();
     let not_ready = match ready {
         "True" => None,
-        "False" => Some(NOT_READY),
-        _ => Some(UNREACHABLE),
+        "Unknown" => Some(UNREACHABLE),
+        _ => Some(NOT_READY),
     };
     wanted.extend(not_ready.map(|key| (key, "NoSchedule")));
     wanted.extend(not_ready.filter(|_| evict).map(|key| (key, "NoExecute")));

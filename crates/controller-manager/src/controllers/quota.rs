@@ -96,7 +96,7 @@ async fn count(client: &Client, quota: &ResourceQuota) -> Result<(), client::Err
     let namespace = quota.metadata.namespace.as_deref().unwrap_or_default();
     let name = quota.metadata.name.as_deref().unwrap_or_default();
     let mut fresh: ResourceQuota = client.get(namespace, name).await?;
-    let Some(hard) = fresh.spec.as_ref().and_then(|s| s.hard.clone()) else { return Ok(()) };
+    let hard = fresh.spec.as_ref().and_then(|s| s.hard.clone()).unwrap_or_default();
     let tree = tree(&fresh);
     let mut sum: Usage =
         hard.keys().map(|name| (name.clone(), api::quantity::Quantity::ZERO)).collect();
@@ -117,7 +117,8 @@ async fn count(client: &Client, quota: &ResourceQuota) -> Result<(), client::Err
         }
     }
     let used = sum.into_iter().map(|(name, q)| (name, Quantity(q.to_string()))).collect();
-    let status = ResourceQuotaStatus { hard: Some(hard), used: Some(used) };
+    let limits = !hard.is_empty();
+    let status = ResourceQuotaStatus { hard: limits.then_some(hard), used: limits.then_some(used) };
     if fresh.status.as_ref() == Some(&status) {
         return Ok(());
     }

@@ -257,6 +257,10 @@ impl<'a> Turn<'a> {
                 }
                 continue;
             }
+            // A claim may have been refused, or deleted, before its pod could use it.
+            if !leaving && pod.status.as_ref().and_then(|s| s.phase.as_deref()) == Some("Pending") {
+                plan = self.create_claims(plan, number);
+            }
             if !self.in_order() {
                 continue;
             }
@@ -267,13 +271,9 @@ impl<'a> Turn<'a> {
                 }
                 None => {
                     // One of a revision that it should not have any more would block the way back: it goes.
-                    // But a revision that does not come up gets no more of those that did.
-                    let stuck = self
-                        .pods
-                        .iter()
-                        .any(|p| hash_of(p) == self.update.0 && self.wait(p).is_none());
+                    // One of the revision that all had holds the roll up, as upstream.
                     let stale = self.rolls()
-                        && !(stuck && hash_of(pod) == self.current.0)
+                        && hash_of(pod) != self.current.0
                         && !leaving
                         && number >= self.first_updated()
                         && hash_of(pod) != self.update.0;
@@ -284,10 +284,8 @@ impl<'a> Turn<'a> {
         (plan, true)
     }
 
-    fn create(&self, plan: Plan, number: i32) -> Plan {
-        let pod = self.make(number);
-        let pod_name = pod.metadata.name.clone().unwrap_or_default();
-        let mut plan = plan;
+    fn create_claims(&self, mut plan: Plan, number: i32) -> Plan {
+        let pod_name = format!("{}-{number}", self.name());
         for (template, claim) in templates(self.set) {
             let name = format!("{template}-{}-{number}", self.name());
             if self.claims.iter().any(|c| c.metadata.name.as_deref() == Some(&name)) {
@@ -305,9 +303,13 @@ impl<'a> Turn<'a> {
                     .or_warn("FailedCreate", refused),
             );
         }
-        let what = format!("create Pod {pod_name} in StatefulSet {}", self.name());
-        plan.push(
-            Action::create(&pod)
+        plan
+    }
+
+    fn create(&self, plan: Plan, number: i32) -> Plan {
+        let what = format!("create Pod {0}-{number} in StatefulSet {0}", self.name());
+        self.create_claims(plan, number).push(
+            Action::create(&self.make(number))
                 .announce(self.set, "SuccessfulCreate", format!("{what} successful"))
                 .or_warn("FailedCreate", format!("{what} failed error: {{}}")),
         )

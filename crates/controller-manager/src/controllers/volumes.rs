@@ -108,10 +108,11 @@ impl Controller for VolumeBinder {
         Wake::own("PersistentVolumeClaim"),
         Wake::keys("PersistentVolume", |cache, changed| {
             let volume = changed.any_as::<PersistentVolume>();
-            if let Some(key) = volume.and_then(claim_key) {
-                return vec![key];
-            }
-            unbound(cache)
+            let before = changed.old_as().and_then(claim_key);
+            let mut keys =
+                volume.and_then(claim_key).map_or_else(|| unbound(cache), |key| vec![key]);
+            keys.extend(before);
+            keys
         }),
         Wake::keys("StorageClass", |cache, _| unbound(cache)),
     ];
@@ -170,12 +171,12 @@ impl Controller for VolumeBinder {
     }
 }
 
-/// The claims that still look for a volume.
+/// The claims that still look for a volume, or have lost theirs.
 fn unbound(cache: &Cache) -> Vec<Key> {
     let claims = cache.list::<PersistentVolumeClaim>();
     let open = claims
         .iter()
-        .filter(|claim| claim.metadata.annotations.as_ref().is_none_or(|a| !a.contains_key(BOUND)));
+        .filter(|claim| claim.status.as_ref().and_then(|s| s.phase.as_deref()) != Some("Bound"));
     open.map(|claim| Key::of(&claim.metadata)).collect()
 }
 
@@ -412,7 +413,7 @@ fn set_phase(volume: &PersistentVolume, phase: &str, message: &str) -> Plan {
     let status = volume.status.as_ref();
     let held = status.and_then(|s| s.phase.as_deref()).unwrap_or_default();
     let said = status.and_then(|s| s.message.as_deref()).unwrap_or_default();
-    if held == phase && said == message {
+    if held == phase && (said == message || message.is_empty()) {
         return Plan::new();
     }
     let message = Some(message).filter(|m| !m.is_empty());

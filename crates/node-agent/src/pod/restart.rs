@@ -4,6 +4,7 @@
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, PodSpec};
 
+use super::sync::Why;
 use super::{Container, Role, RuntimePod, State, containers, restart_policy};
 
 const ALL: &str = "RestartAllContainers";
@@ -17,15 +18,21 @@ fn ruled(container: &ContainerSpec, exit_code: i32) -> Option<&str> {
     })
 }
 
-/// Whether a container that ended with `exit_code` is to be started again for that.
+/// Whether a container is to be started again after this run.
 #[must_use]
-pub fn restarts(spec: &PodSpec, role: Role, container: &ContainerSpec, exit_code: i32) -> bool {
-    let own = container.restart_policy.as_deref();
+pub fn restarts(spec: &PodSpec, role: Role, container: &ContainerSpec, run: &Container) -> bool {
+    let (own, exit_code) = (container.restart_policy.as_deref(), run.exit_code);
     match (role, own.unwrap_or_else(|| restart_policy(spec))) {
         (Role::Ephemeral, _) => false,
         (Role::Init, _) if exit_code == 0 => false,
         (Role::Sidecar, _) | (_, "Always") => true,
-        (_, "OnFailure") if exit_code != 0 => true,
+        _ if matches!(run.stopped_for, Some(Why::Changed | Why::Resized)) => true,
+        // Many a server ends with 0 when it is told to.
+        (_, "OnFailure")
+            if exit_code != 0 || matches!(run.stopped_for, Some(Why::Liveness | Why::Startup)) =>
+        {
+            true
+        }
         _ => ruled(container, exit_code).is_some(),
     }
 }
@@ -50,7 +57,7 @@ fn last_run<'a>(spec: &PodSpec, seen: &'a RuntimePod, anew: &Anew<'_>) -> Option
         let run = seen
             .latest(&container.name)
             .filter(|run| run.state == State::Exited && anew.counts(run));
-        run.filter(|run| !restarts(spec, role, container, run.exit_code))
+        run.filter(|run| !restarts(spec, role, container, run))
     };
     let init = containers(spec).filter(|(role, _)| *role == Role::Init);
     init.filter_map(|(role, c)| over(role, c)).find(|run| run.exit_code != 0).or_else(|| {

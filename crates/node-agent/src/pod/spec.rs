@@ -541,7 +541,9 @@ fn security(
         add_capabilities: capabilities.add.unwrap_or_default(),
         drop_capabilities: capabilities.drop.unwrap_or_default(),
         seccomp: seccomp(&own, &of_pod),
-        apparmor: apparmor(&own, &of_pod),
+        apparmor: apparmor(own.app_armor_profile.as_ref())
+            .or_else(|| noted_apparmor(pod, container))
+            .or_else(|| apparmor(of_pod.app_armor_profile.as_ref())),
         selinux: own.se_linux_options.as_ref().or(of_pod.se_linux_options.as_ref()).map(selinux),
         masked_paths: paths(MASKED_PATHS),
         read_only_paths: paths(READ_ONLY_PATHS),
@@ -594,8 +596,18 @@ fn selinux(label: &k8s_openapi::api::core::v1::SELinuxOptions) -> [String; 4] {
         .map(|part| part.clone().unwrap_or_default())
 }
 
-fn apparmor(own: &SecurityContext, of_pod: &PodSecurityContext) -> Option<Profile> {
-    let profile = own.app_armor_profile.as_ref().or(of_pod.app_armor_profile.as_ref())?;
+/// The older way to name a profile, which charts still take.
+fn noted_apparmor(pod: &Pod, container: &Container) -> Option<Profile> {
+    let key = format!("container.apparmor.security.beta.kubernetes.io/{}", container.name);
+    match pod.metadata.annotations.as_ref()?.get(&key)?.as_str() {
+        "unconfined" => Some(Profile::Unconfined),
+        "runtime/default" => Some(Profile::RuntimeDefault),
+        other => other.strip_prefix("localhost/").map(|name| Profile::Localhost(name.to_owned())),
+    }
+}
+
+fn apparmor(profile: Option<&k8s_openapi::api::core::v1::AppArmorProfile>) -> Option<Profile> {
+    let profile = profile?;
     Some(match profile.type_.as_str() {
         "RuntimeDefault" => Profile::RuntimeDefault,
         "Localhost" => Profile::Localhost(profile.localhost_profile.clone().unwrap_or_default()),

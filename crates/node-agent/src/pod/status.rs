@@ -6,7 +6,7 @@ mod change;
 mod conditions;
 mod containers;
 
-pub use change::{change, resized};
+pub use change::{change, resized, strategic};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     ContainerState, ContainerStateTerminated, ContainerStatus, HostIP, Pod, PodIP, PodSpec,
@@ -61,10 +61,10 @@ pub fn status(
     let refused = local.refused || final_phase.is_some() && !told;
     // One that was refused has no conditions but those that others wrote, which the node does not take away.
     let untaken = local.refused || refused && old.host_ip.is_none();
-    let own =
-        ["PodScheduled", "PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady"];
-    let conditions: Vec<_> =
-        conditions.into_iter().filter(|c| !untaken || !own.contains(&c.type_.as_str())).collect();
+    let conditions: Vec<_> = conditions
+        .into_iter()
+        .filter(|c| !untaken || !conditions::USUAL.contains(&c.type_.as_str()))
+        .collect();
     let list = |part: Vec<(Role, ContainerStatus)>| {
         let list: Vec<ContainerStatus> = part.into_iter().map(|(_, status)| status).collect();
         (!list.is_empty() && !refused).then_some(list)
@@ -150,7 +150,7 @@ impl Look<'_> {
             .latest(name)
             .filter(|run| run.state == State::Exited && self.anew.counts(run));
         let spec = containers(self.spec).find(|(_, c)| c.name == name);
-        let over = |(run, (role, c)): (&Container, _)| !restarts(self.spec, role, c, run.exit_code);
+        let over = |(run, (role, c)): (&Container, _)| !restarts(self.spec, role, c, run);
         run.zip(spec).is_some_and(over)
     }
 
@@ -287,6 +287,7 @@ mod tests {
             message: String::new(),
             image: "i".to_owned(),
             image_id: "sha256:1".to_owned(),
+            stopped_for: None,
             fingerprint: String::new(),
             limits: String::new(),
             grace_s: None,

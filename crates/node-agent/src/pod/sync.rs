@@ -113,12 +113,19 @@ impl Outcome {
     }
 }
 
+/// Whether a pod has come to its end by itself, or is known to have ended.
+#[must_use]
+pub fn is_done(pod: &Pod, seen: &RuntimePod) -> bool {
+    ended(pod) || pod.spec.as_ref().is_some_and(|spec| finished(spec, seen))
+}
+
 /// What to do next for a pod that the API server knows.
 #[must_use]
 pub fn sync(pod: &Pod, seen: &RuntimePod, local: &Local, now: Timestamp) -> Outcome {
     let Some(spec) = &pod.spec else { return Outcome::default() };
     let mut outcome = Outcome { is_over: !seen.running(), ..Outcome::default() };
-    let deleted = pod.metadata.deletion_timestamp.as_ref().map(|time| time.0);
+    let deleted =
+        pod.metadata.deletion_timestamp.as_ref().map(|time| local.deadline.unwrap_or(time.0));
     if let Some(deadline) = deleted {
         let none = pod.metadata.deletion_grace_period_seconds == Some(0);
         let least = if none { 0 } else { GRACE_LEAST_S };
@@ -128,7 +135,7 @@ pub fn sync(pod: &Pod, seen: &RuntimePod, local: &Local, now: Timestamp) -> Outc
         }
         return outcome;
     }
-    if local.evicted.is_some() || ended(pod) || finished(spec, seen) {
+    if local.evicted.is_some() || is_done(pod, seen) {
         let grace = local.grace_s.unwrap_or_else(|| grace_s(spec));
         wind_down(spec, seen, local, now, grace, &mut outcome);
         return outcome;
@@ -356,7 +363,12 @@ impl Progress<'_> {
     fn init(&mut self, container: &ContainerSpec) -> bool {
         let run = self.here(&container.name).cloned();
         match run {
-            Some(run) if run.state == State::Running => false,
+            Some(run) if run.state == State::Running => {
+                if resize(self.spec, container, &run) == Some(Resize::InPlace) {
+                    self.resizes.push(Step::Resize { id: run.id, name: run.name });
+                }
+                false
+            }
             Some(run) if run.state == State::Exited && run.exit_code == 0 => true,
             run => {
                 self.start(Role::Init, container, run.as_ref());
@@ -407,7 +419,7 @@ impl Progress<'_> {
     /// Starts a container, unless it must not be or must wait.
     fn start(&mut self, role: Role, container: &ContainerSpec, run: Option<&Container>) {
         if let Some(run) = run.filter(|run| run.state == State::Exited)
-            && !restarts(self.spec, role, container, run.exit_code)
+            && !restarts(self.spec, role, container, run)
         {
             return;
         }
@@ -479,6 +491,7 @@ mod tests {
             message: String::new(),
             image: String::new(),
             image_id: String::new(),
+            stopped_for: None,
             fingerprint: fingerprint(&spec(name)),
             limits: String::new(),
             grace_s: Some(30),

@@ -51,6 +51,7 @@ pub(super) fn container(status: cri::ContainerStatus) -> Container {
         started_at: time(status.started_at),
         finished_at: time(status.finished_at),
         exit_code: status.exit_code,
+        stopped_for: None,
         fingerprint: note(FINGERPRINT),
         limits: note(LIMITS),
         grace_s: note(GRACE).parse().ok(),

@@ -1,14 +1,16 @@
-//! Containers as processes, by containerd's own services: their ends, signals and numbers, of which CRI says too little.
+//! Containers as processes, by containerd's own services: their ends and signals, of which CRI says too little.
 
 use std::time::Duration;
 
 use containerd_client::services::v1::events_client::EventsClient;
 use containerd_client::services::v1::tasks_client::TasksClient;
-use containerd_client::services::v1::{GetRequest, KillRequest, SubscribeRequest, WaitRequest};
+use containerd_client::services::v1::version_client::VersionClient;
+use containerd_client::services::v1::{KillRequest, SubscribeRequest, WaitRequest};
+use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 use prost::Message;
 
-use super::{CALL_TIMEOUT, Error, Result, Runtime, gone_is_fine};
+use super::{CALL_TIMEOUT, Result, Runtime, gone_is_fine};
 use crate::images::ours;
 use crate::pod::End;
 
@@ -30,11 +32,33 @@ pub enum Event {
 }
 
 impl Runtime {
+    /// The runtime behind `channel`, whichever it is.
+    ///
+    /// # Errors
+    /// When it does not answer.
+    pub async fn open(channel: tonic::transport::Channel) -> Result<Self> {
+        let is_containerd = match VersionClient::new(channel.clone()).version(super::soon(())).await
+        {
+            Err(status) if status.code() != tonic::Code::Unimplemented => return Err(status.into()),
+            answer => answer.is_ok(),
+        };
+        Ok(Self { is_containerd, ..Self::new(channel) })
+    }
+
+    /// Whether it has containerd's own services beside CRI.
+    #[must_use]
+    pub fn is_containerd(&self) -> bool {
+        self.is_containerd
+    }
+
     /// Ends a container as [`Runtime::stop_container`] does, but with a signal of the container's own, which CRI does not know before containerd 2.1.
     ///
     /// # Errors
     /// When the runtime fails; not when the container is gone.
     pub async fn stop_by(&self, id: &str, signal: u32, grace: Duration) -> Result<()> {
+        if !self.is_containerd {
+            return self.stop_container(id, grace).await;
+        }
         let mut tasks = TasksClient::new(self.channel.clone());
         let (container_id, exec_id) = (id.to_owned(), String::new());
         let of = (container_id.clone(), exec_id.clone());
@@ -51,24 +75,12 @@ impl Runtime {
         self.stop_container(id, Duration::ZERO).await
     }
 
-    /// The process id of a container's or sandbox's main process, on the node.
-    ///
-    /// # Errors
-    /// When it does not run.
-    pub async fn pid(&self, id: &str) -> Result<u32> {
-        let request = GetRequest { container_id: id.to_owned(), exec_id: String::new() };
-        let mut request = ours(request, None);
-        request.set_timeout(CALL_TIMEOUT);
-        let reply = TasksClient::new(self.channel.clone()).get(request).await?.into_inner();
-        reply.process.map(|p| p.pid).filter(|pid| *pid != 0).ok_or_else(|| Error {
-            not_found: true,
-            message: format!("container {id} does not run"),
-        })
-    }
-
     /// What happens in the runtime from the time the stream is first polled. containerd answers
     /// a subscription only with its first event, so there is nothing to await here.
-    pub fn events(&self) -> impl futures::Stream<Item = Result<Event>> + Send + Unpin + use<> {
+    pub fn events(&self) -> BoxStream<'static, Result<Event>> {
+        if !self.is_containerd {
+            return self.clone().listed_ends();
+        }
         let filters = ["exit", "oom"].map(|topic| format!("topic==\"/tasks/{topic}\""));
         let mut client = EventsClient::new(self.channel.clone());
         let subscribe = async move {

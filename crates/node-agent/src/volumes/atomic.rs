@@ -130,6 +130,26 @@ fn list(root: &Path, dir: &Path, out: &mut BTreeSet<String>) -> io::Result<()> {
     Ok(())
 }
 
+/// Makes the places where a pod mounts other volumes inside this one: it is read-only by the time that the runtime could.
+pub(super) fn make_room(
+    dir: &Path,
+    volume: &str,
+    pod: &k8s_openapi::api::core::v1::Pod,
+) -> io::Result<()> {
+    for (_, container) in pod.spec.iter().flat_map(crate::pod::containers) {
+        let mounts = || container.volume_mounts.iter().flatten();
+        for outer in mounts().filter(|m| m.name == volume && m.sub_path.is_none()) {
+            let inside =
+                mounts().flat_map(|m| Path::new(&m.mount_path).strip_prefix(&outer.mount_path));
+            let plain =
+                |path: &&Path| path.iter().all(|part| !part.as_encoded_bytes().starts_with(b".."));
+            let places = inside.filter(plain).map(|path| dir.join(path));
+            places.filter(|place| !place.exists()).try_for_each(fs::create_dir_all)?;
+        }
+    }
+    Ok(())
+}
+
 /// The top-level names: links through `..data` for what there is, none for what has gone.
 fn relink(dir: &Path, files: &Files) -> io::Result<()> {
     let wanted: BTreeSet<&str> =
@@ -137,7 +157,10 @@ fn relink(dir: &Path, files: &Files) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        if !name.starts_with("..") && !wanted.contains(name.as_str()) {
+        if !name.starts_with("..")
+            && !wanted.contains(name.as_str())
+            && entry.file_type()?.is_symlink()
+        {
             fs::remove_file(entry.path())?;
         }
     }

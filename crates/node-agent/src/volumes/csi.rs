@@ -407,8 +407,11 @@ impl Volumes {
                 undone.map_err(|status| status.message().to_owned())?;
                 // Never what is still mounted: that would be the volume's data.
                 let own = staging.parent().filter(|_| !record.is_block());
-                let emptied =
-                    fs::remove_dir(&staging).and_then(|()| own.map_or(Ok(()), fs::remove_dir));
+                let emptied = [&*staging]
+                    .into_iter()
+                    .chain(own)
+                    .filter(|dir| dir.exists())
+                    .try_for_each(fs::remove_dir);
                 emptied.map_err(|error| format!("{}: {error}", staging.display()))?;
             }
             fs::remove_file(place.join(RECORD)).map_err(|error| error.to_string())?;

@@ -27,6 +27,7 @@ impl Shared {
         let inbox = self.inboxes.lock().get(&eviction.uid).cloned();
         if let Some(inbox) = inbox {
             *inbox.evicted.lock() = Some(eviction);
+            inbox.evicting.notify_one();
             inbox.wake.notify_one();
         }
     }
@@ -56,6 +57,9 @@ impl Shared {
     /// # Errors
     /// When the kernel refuses.
     pub(crate) fn weigh(&self) -> std::io::Result<()> {
+        if !self.cache.is_synced() {
+            return Ok(());
+        }
         let (mut cpu_milli, mut memory) = (0_i64, [0_i64; 2]);
         for pod in self.cache.list::<Pod>().iter().filter(|pod| holds(pod)) {
             let class = pod.spec.as_ref().map_or(Qos::BestEffort, qos);
@@ -119,23 +123,28 @@ impl Shared {
     }
 }
 
+fn has_begun(pod: &Pod) -> bool {
+    pod.status.as_ref().is_some_and(|status| status.start_time.is_some())
+}
+
 impl Worker {
     /// Decides once whether the node takes the pod, and hears of evictions. False while others still make room for it.
     pub(super) fn judge(&mut self, pod: &Pod, seen: &RuntimePod) -> bool {
         let eviction = self.inbox.evicted.lock().take();
-        if let Some(Eviction { reason, text, grace_s, disrupted, .. }) = eviction
+        // One that is on its way may be told to hurry.
+        self.local.grace_s =
+            eviction.iter().filter_map(|e| e.grace_s).chain(self.local.grace_s).min();
+        if let Some(Eviction { reason, text, disrupted, .. }) = eviction
             && self.local.evicted.is_none()
         {
             self.tell(pod, None, "Warning", reason, text.clone());
             self.local.evicted = Some((reason.to_owned(), text));
             self.local.disrupted = disrupted;
-            self.local.grace_s = grace_s;
         }
         let shared = self.shared.clone();
         // Held while deciding, so that two new pods never both take the last place.
         let mut admitted = shared.admitted.lock();
-        let begun = !seen.sandboxes.is_empty()
-            || pod.status.as_ref().is_some_and(|status| status.start_time.is_some());
+        let begun = !seen.sandboxes.is_empty() || has_begun(pod);
         if admitted.contains(&self.uid) || pod.metadata.deletion_timestamp.is_some() {
             return true;
         }
@@ -151,6 +160,13 @@ impl Worker {
             endures(pod, &shared.short.borrow())
                 .and_then(|()| admit(pod, &others, node, &shared.node))
         };
+        // The scheduler may have heard of a new label before us.
+        let age = self.local.start_time.map(|at| shared.ctx.clock.now().duration_since(at));
+        if matches!(&verdict, Err((why, _)) if why == "NodeAffinity")
+            && age.is_some_and(|age| age.as_secs() == 0)
+        {
+            return false;
+        }
         if *shared.leaving.borrow() && !begun {
             let text = "Pod was rejected as the node is shutting down.";
             verdict = Err(("NodeShutdown".to_owned(), text.to_owned()));
@@ -186,10 +202,11 @@ impl Worker {
         true
     }
 
-    /// The other pods that the node has taken.
+    /// The other pods that the node has taken, also before the agent started.
     fn others(&self, admitted: &HashSet<String>) -> Vec<Arc<Pod>> {
         let pods = self.shared.cache.list::<Pod>().into_iter();
-        pods.filter(|pod| uid(pod) != self.uid && admitted.contains(uid(pod))).collect()
+        pods.filter(|pod| uid(pod) != self.uid && (has_begun(pod) || admitted.contains(uid(pod))))
+            .collect()
     }
 
     /// The pod with the resources that it may have: what it was given, where it asks for more than there is.

@@ -42,7 +42,9 @@ impl Worker {
         }
         drop(owners);
         self.local.resized.retain(|id, _| seen.containers.iter().any(|run| run.id == *id));
+        self.local.stopped_for.retain(|id, _| seen.containers.iter().any(|run| run.id == *id));
         for run in &mut seen.containers {
+            run.stopped_for = self.local.stopped_for.get(&run.id).copied();
             if let Some(limits) = self.local.resized.get(&run.id) {
                 run.limits.clone_from(limits);
             }

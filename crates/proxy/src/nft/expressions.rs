@@ -171,6 +171,25 @@ pub(super) fn from_elsewhere() -> [Expr; 2] {
     [expr(c"meta", &load), compare(R0, &LOOPBACK.to_ne_bytes(), true)]
 }
 
+/// Whether a packet comes from a pod with a source that is not the pod's: an answer would not go back the same way.
+pub(super) fn forged() -> [Expr; 4] {
+    const INPUT_INTERFACE_NAME: u32 = 6;
+    const WAY_OUT: u32 = 1;
+    const BY_INPUT_INTERFACE: u32 = 8;
+    let name = [(sys::NFTNL_EXPR_META_KEY, INPUT_INTERFACE_NAME), (sys::NFTNL_EXPR_META_DREG, R0)];
+    let back = [
+        (sys::NFTNL_EXPR_FIB_RESULT, WAY_OUT),
+        (sys::NFTNL_EXPR_FIB_DREG, R0),
+        (sys::NFTNL_EXPR_FIB_FLAGS, SOURCE | BY_INPUT_INTERFACE),
+    ];
+    [
+        expr(c"meta", &name),
+        compare(R0, b"veth", false),
+        expr(c"fib", &back),
+        compare(R0, &[0; 4], false),
+    ]
+}
+
 /// Whether a packet leaves by [`ROOM`].
 pub(super) fn to_room() -> [Expr; 2] {
     const OUTPUT_INTERFACE: u32 = 7;

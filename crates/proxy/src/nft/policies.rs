@@ -5,8 +5,8 @@ use std::ffi::{CStr, CString};
 use anyhow::Context as _;
 
 use super::expressions::{
-    SOURCE, compare, compare_by, destination, destination_port, expr, look_up, look_up_not, mask,
-    of_this_machine, protocol, source,
+    SOURCE, compare, compare_by, destination, destination_port, expr, forged, look_up, look_up_not,
+    mask, of_this_machine, protocol, source,
 };
 use super::{
     Batch, Chain, Expr, Family, Hook, MsgType, Part, Policy, R0, R1, Rule, Set, SetMessage, Table,
@@ -68,6 +68,7 @@ pub fn rebuild<A: Family>(
     own: Option<Cidr<A>>,
     mode: Mode,
 ) -> anyhow::Result<()> {
+    const BEFORE_CONNTRACK: i32 = -300;
     const BEHIND_SERVICES: i32 = 10;
     let table = Table::new(TABLE, A::PROTOCOL);
     let mut batch = Batch::new();
@@ -79,6 +80,11 @@ pub fn rebuild<A: Family>(
     for set in [&isolated::<A>(Way::In), &isolated::<A>(Way::Out), &known] {
         batch.add(&SetMessage(set, Part::New), MsgType::Add);
     }
+    // Policies know pods by their addresses.
+    let mut sources = Chain::new(c"sources", &table);
+    sources.set_hook(Hook::PreRouting, BEFORE_CONNTRACK);
+    batch.add(&sources, MsgType::Add);
+    add_rule(&mut batch, &sources, forged().into_iter().chain([verdict(DROP)]));
     let mut chain = Chain::new(c"forward", &table);
     let hook = if mode == Mode::Ipvs { Hook::PostRouting } else { Hook::Forward };
     chain.set_hook(hook, BEHIND_SERVICES);

@@ -74,12 +74,14 @@ async fn begin(
     flows: &Flows,
 ) -> std::io::Result<Arc<UdpSocket>> {
     let lost = |what: &'static str| std::io::Error::other(what);
-    let place = shared.connections.clone().try_acquire_owned();
+    let place = shared.flows.clone().try_acquire_owned();
     let place = place.map_err(|_| lost("too many connections"))?;
     let target = shared.choose(&front, *ends.0.ip()).into_iter().next();
     let target = target.ok_or_else(|| lost("no pod for this client"))?;
     let pod = Arc::new(UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?);
     pod.connect((target.address, target.port)).await?;
+    // Until the runtime knows that it is, nothing is even tried.
+    pod.writable().await?;
     shared.remember(&front, *ends.0.ip(), &target);
     let spoke = Arc::new(AtomicBool::new(false));
     // The socket is closed, and its flows end, when the front is gone.

@@ -92,8 +92,14 @@ impl Room {
     pub(super) async fn hold(&mut self, addresses: BTreeSet<Ipv4Addr>) -> anyhow::Result<()> {
         for address in self.held.difference(&addresses) {
             let (way, own) = self.routes(Cidr { base: *address, prefix: 32 });
-            self.node.route().del(way).execute().await.context("remove an address' route")?;
-            self.inside.route().del(own).execute().await.context("let an address go")?;
+            for (handle, route) in [(&self.node, way), (&self.inside, own)] {
+                match handle.route().del(route).execute().await {
+                    // Somebody else has removed it.
+                    Err(rtnetlink::Error::NetlinkError(error))
+                        if -error.raw_code() == nix::libc::ESRCH => {}
+                    removed => removed.context("let an address go")?,
+                }
+            }
         }
         self.held.retain(|address| addresses.contains(address));
         for address in addresses {

@@ -34,8 +34,8 @@ impl Credentials {
     pub(super) fn of<T>(request: &Request<T>) -> Self {
         let metadata = request.metadata();
         let token = metadata.get("token").or_else(|| metadata.get("authorization"));
-        let certificates = request.extensions().get::<daemon::tls::PeerCertificates>();
-        let certificate_user = certificates.and_then(|c| c.0.first()).and_then(|leaf| {
+        let certificate = request.extensions().get().and_then(daemon::tls::Peer::certificate);
+        let certificate_user = certificate.and_then(|leaf| {
             let (_, certificate) = X509Certificate::from_der(leaf).ok()?;
             let name = certificate.subject().iter_common_name().next()?.as_str().ok()?;
             Some(name.to_owned())

@@ -6,8 +6,9 @@ use client::{Action, Cache, Controller, Key, Plan, Wake};
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::Pod;
+use serde_json::json;
 
-use super::{elsewhere, is_finished, tracked, untrack};
+use super::{TRACKING, elsewhere, is_finished};
 
 /// The controller.
 #[derive(Debug)]
@@ -49,6 +50,29 @@ impl Controller for StrayPods {
         let free: Option<Action> = (!*counted).then(|| untrack(pod));
         Plan::new().maybe(free)
     }
+}
+
+pub(super) fn tracked(pod: &Pod) -> bool {
+    pod.metadata.finalizers.iter().flatten().any(|f| f == TRACKING)
+}
+
+/// The pods that a plan adopts are kept until their Job has counted them.
+pub(super) fn tracking(mut plan: Plan) -> Plan {
+    for action in &mut plan.actions {
+        if let client::act::Op::Patch { patch: client::Patch::Strategic(change), .. } =
+            &mut action.op
+            && change["metadata"]["ownerReferences"][0]["controller"] == true
+        {
+            change["metadata"]["finalizers"] = json!([TRACKING]);
+        }
+    }
+    plan
+}
+
+/// Takes the finalizer away.
+pub(super) fn untrack(pod: &Pod) -> Action {
+    let gone = json!({"metadata": {"$deleteFromPrimitiveList/finalizers": [TRACKING]}});
+    Action::strategic(pod, gone)
 }
 
 #[cfg(test)]

@@ -223,15 +223,15 @@ fn a_broken_revision_is_taken_back() {
 }
 
 #[test]
-fn a_pod_that_is_unwell_when_a_roll_begins_is_updated_once() {
+fn a_pod_that_is_unwell_when_a_roll_begins_holds_it_up() {
     let mut cluster = cluster(3, json!({}));
     cluster.steps(4);
     cluster.image("b");
-    let sick = cluster.pods.iter_mut().find(|p| p.metadata.name.as_deref() == Some("web-1"));
-    let status = Arc::make_mut(sick.unwrap()).status.as_mut().unwrap();
-    status.conditions.as_mut().unwrap()[0].status = "False".into();
-    assert_eq!(cluster.steps(3), ["0a 2a", "0a 1b 2a", "0a 1b"]);
-    assert_eq!(cluster.steps(4).last().unwrap(), "0b 1b 2b");
+    let well = cluster.pods[1].clone();
+    Arc::make_mut(&mut cluster.pods[1]).status.as_mut().unwrap().conditions = None;
+    assert_eq!(cluster.steps(3), ["0a 1a 2a"; 3]);
+    cluster.pods[1] = well;
+    assert_eq!(cluster.steps(7).last().unwrap(), "0b 1b 2b");
 }
 
 #[test]

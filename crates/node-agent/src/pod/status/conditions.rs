@@ -8,6 +8,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use super::Look;
 use crate::pod::{Role, State, containers, host_network};
 
+/// The conditions of every pod that a node has taken.
+pub(super) const USUAL: [&str; 5] =
+    ["PodScheduled", "PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady"];
 /// The conditions of a pod that asks for other resources than it has.
 pub(super) const RESIZE: [&str; 2] = ["PodResizePending", "PodResizeInProgress"];
 
@@ -61,7 +64,7 @@ impl Look<'_> {
             let run = self.seen.latest(&c.name).filter(|run| run.state == State::Running);
             run.is_some_and(|run| self.resizes(c, run))
         };
-        if containers(self.spec).any(|(role, c)| role != Role::Init && resizes(c)) {
+        if containers(self.spec).any(|(_, c)| resizes(c)) {
             let message = self.local.resize_error.clone();
             let reason = message.as_ref().map(|_| "Error");
             found.push((RESIZE[1], Verdict { holds: true, reason, message }));

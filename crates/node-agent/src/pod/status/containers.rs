@@ -85,6 +85,8 @@ impl Look<'_> {
                     None if !self.anew.counts(run) => {
                         (waiting("RestartingAllContainers", ""), Some(end))
                     }
+                    // The API server takes an end for final where the restart policy alone would make it so.
+                    None if run.stopped_for.is_some() => (self.waiting(container), Some(end)),
                     None => (end, previous),
                 }
             }
@@ -95,9 +97,7 @@ impl Look<'_> {
         let leaving =
             self.pod.metadata.deletion_timestamp.is_some() || self.local.evicted.is_some();
         let ended = self.phase_is_final();
-        !leaving
-            && !ended
-            && (!self.anew.counts(run) || restarts(self.spec, role, container, run.exit_code))
+        !leaving && !ended && (!self.anew.counts(run) || restarts(self.spec, role, container, run))
     }
 
     fn crash_loop(&self, container: &ContainerSpec, run: &Container) -> Option<ContainerState> {
