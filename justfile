@@ -114,6 +114,11 @@ compare *kinds:
     cargo build -p ironclad
     integration-tests/compare/run.sh "${CARGO_TARGET_DIR:-target}/debug/ironclad" {{kinds}}
 
+# the stories of a control plane, told to Kubernetes' own programs in KUBERNETES_BIN (needs root)
+compare-stories name="":
+    cargo build --workspace --bins --tests
+    integration-tests/compare/stories.sh "${CARGO_TARGET_DIR:-target}/debug" {{name}}
+
 # records where kube-scheduler, which is in KUBERNETES_BIN, puts random pods and how it scores the nodes: ours is tested against that
 record-placements:
     cargo build -p ironclad
@@ -121,7 +126,7 @@ record-placements:
 
 # the proxy with up to ten thousand Services: time to rules, connections lost (needs root); the figures of docs/benchmarks.md; with KUBERNETES_BIN, where kube-proxy is, the same of that
 bench-proxy:
-    cargo build --release -p ironclad -p ironclad-apiserver -p ironclad-store -p ironclad-proxy -p ironclad-auth --bins
+    cargo build --release -p ironclad -p ironclad-apiserver -p ironclad-store -p ironclad-proxy -p ironclad-dns -p ironclad-auth --bins
     cargo bench -p integration-tests --bench proxy
 
 # the cluster's DNS beside Debian's dnsmasq and BIND, each on one core; the figures of docs/benchmarks.md

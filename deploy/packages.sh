@@ -21,7 +21,7 @@ BUILD_PACKAGES=(build-essential cmake pkg-config protobuf-compiler libprotobuf-d
 NODE_PACKAGES=(containerd runc containernetworking-plugins nftables iproute2)
 # What tests compare with and look with.
 TEST_PACKAGES=(crun etcd-client etcd-server conntrack curl qemu-system-x86 busybox-static cpio e2fsprogs
-  python3-grpcio python3-kubernetes protobuf-compiler-grpc python3-pip systemd libfaketime)
+  python3-grpcio python3-kubernetes protobuf-compiler-grpc python3-pip systemd libfaketime openssl)
 # Docker, for the lab of machines in containers. Another edition of it that is there is as good, and stays.
 command -v dockerd >/dev/null || TEST_PACKAGES+=(docker.io docker-compose)
 

@@ -268,7 +268,9 @@ async fn rules() -> anyhow::Result<()> {
     let grown = failed(&seen, "grows", "Evicted").await?;
     let text = grown["status"]["message"].as_str().unwrap_or_default();
     ensure!(text.starts_with("Usage of EmptyDir volume \"v\" exceeds the limit"), "{text}");
-    cluster.check_log(&["pod not synced yet"])
+    cluster.check_log(&["pod not synced yet"])?;
+    // The hook that still sleeps holds nothing up.
+    cluster.purge()
 }
 
 async fn images() -> anyhow::Result<()> {

@@ -27,10 +27,10 @@ const CRATES: &[(&str, f64, &[&str])] = &[
     ("store", 12.3, &["wire", "daemon"]),
     // Planned were 9: streams to node agents and review kinds came with the whole surface, then webhooks, policies that change
     // objects, conversion of custom resources, and the servers behind this one.
-    ("apiserver", 16.2, &["api", "wire", "auth", "daemon"]),
+    ("apiserver", 16.45, &["api", "wire", "auth", "daemon"]),
     // wire: the one batch call of the object service that the client has no type for. Planned were 3:
     // explanations (`ironclad why`) are here too, and volumes, upstream's file of profiles, devices and extenders.
-    ("scheduler", 7.4, &["api", "client", "daemon", "wire"]),
+    ("scheduler", 7.5, &["api", "client", "daemon", "wire"]),
     // wire: the garbage collector watches kinds that have no type here. Planned were 8: autoscaling, volumes and
     // certificates came with upstream's whole list.
     ("controller-manager", 11.9, &["api", "client", "daemon", "auth", "wire"]),

@@ -150,7 +150,7 @@ async fn perform(
         .then(|| api::selector::FieldSelector::parse(&selector).ok())
         .flatten();
     let pinned = pinned.as_ref().and_then(|fields| fields.pinned("metadata.name"));
-    let mut ask = Attributes { verb, ..request.attributes() };
+    let mut ask = Attributes { verb, fields: &selector, ..request.attributes() };
     ask.name = if ask.name.is_empty() { pinned.unwrap_or("") } else { ask.name };
     api.authorizer.check(&request.user, &ask)?;
     let accepted = negotiate::accept(accept, request.resource.custom)?;
@@ -265,6 +265,6 @@ fn attributes<'a>(path: &'a ResourcePath, verb: &'a str) -> Attributes<'a> {
         subresource: &path.subresource,
         namespace: &path.namespace,
         name: &path.name,
-        path: "",
+        ..Attributes::default()
     }
 }

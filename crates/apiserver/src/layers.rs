@@ -3,5 +3,5 @@
 pub(crate) mod authenticate;
 pub(crate) mod authorize;
 mod machine;
-mod node;
+pub(crate) mod node;
 pub(crate) mod rbac;

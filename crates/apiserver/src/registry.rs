@@ -97,6 +97,11 @@ impl Request {
             subresource: &self.subresource,
             namespace: &self.namespace,
             name: &self.name,
+            fields: match &self.action {
+                Action::List(list) => &list.fields,
+                Action::Watch(watch) => &watch.list.fields,
+                _ => "",
+            },
             path: "",
         }
     }

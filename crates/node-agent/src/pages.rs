@@ -51,7 +51,17 @@ impl NodeService {
             "stats/summary" => {
                 let sample = self.sample().await?;
                 let before = self.last.lock().replace(sample.clone());
-                Ok((stats::summary(&self.node.name, &sample, before.as_ref()).to_string(), JSON))
+                let (_, traffic) = self.traffic().await?;
+                let mut page = stats::summary(&self.node.name, &sample, before.as_ref(), &traffic);
+                let mut dirs = std::path::Path::new(&self.node.log_dir).ancestors();
+                if let Some(disk) = dirs.find_map(|dir| nix::sys::statvfs::statvfs(dir).ok()) {
+                    let [all, free, available] =
+                        [disk.blocks(), disk.blocks_free(), disk.blocks_available()]
+                            .map(|blocks| blocks * disk.fragment_size());
+                    page["node"]["fs"] = json!({"time": api::time::format(sample.at), "capacityBytes": all, "availableBytes": available,
+                        "usedBytes": all.saturating_sub(free), "inodes": disk.files(), "inodesFree": disk.files_free()});
+                }
+                Ok((page.to_string(), JSON))
             }
             "metrics/probes" => Ok((self.probed.page(), METRICS)),
             "metrics/resource" => Ok((stats::resource_metrics(&self.sample().await?), METRICS)),

@@ -127,6 +127,22 @@ impl NodeService {
         newest.ok_or_else(missing)
     }
 
+    /// Says what a container waits for, by the pod's status.
+    fn with_reason(&self, error: Status, of: &pb::LogsRequest) -> Status {
+        let pod = self.cache.get::<Pod>(&of.namespace, &of.pod);
+        let status = pod.and_then(|pod| pod.status.clone()).unwrap_or_default();
+        let mut all =
+            status.container_statuses.into_iter().chain(status.init_container_statuses).flatten();
+        let reason = all.find(|c| c.name == of.container).and_then(|c| c.state?.waiting?.reason);
+        let reason = match reason.as_deref() {
+            None => return error,
+            Some("ErrImagePull") => "image can't be pulled",
+            Some("ImagePullBackOff") => "trying and failing to pull image",
+            Some(reason) => reason,
+        };
+        Status::new(error.code(), error.message().replace("ContainerCreating", reason))
+    }
+
     /// Whether a run is shown as the one before, as the latest is while the next has to wait.
     fn is_last_state(&self, pod: &RuntimePod, run: &Container) -> bool {
         let pod = self.cache.get::<Pod>(&pod.namespace, &pod.name);
@@ -505,6 +521,7 @@ impl Node for NodeService {
         let pod = self.pod(&request.namespace, &request.pod, &request.uid).await?;
         let container = match chosen(&pod, &request.pod, &request.container, false) {
             Ok(latest) if self.is_last_state(&pod, latest) => latest,
+            Err(error) if !request.previous => return Err(self.with_reason(error, &request)),
             _ => chosen(&pod, &request.pod, &request.container, request.previous)?,
         };
         let follow =

@@ -250,7 +250,7 @@ impl Starter {
         wish.devices = crate::volumes::devices(pod, container, &volumes)?;
         let mut of = spec::sandbox(pod, &shared.node, 0);
         of.users = self.users(pod).map_err(config_error)?;
-        self.own_files(pod, container, &of, &ips, &mut wish).map_err(|error| {
+        self.own_files(pod, container, &ips, &mut wish).map_err(|error| {
             Failure::new("CreateContainerError", format!("files of the container: {error}"))
         })?;
         wish.env = env;
@@ -375,7 +375,6 @@ impl Starter {
         &self,
         pod: &Pod,
         container: &ContainerSpec,
-        of: &SandboxWish,
         ips: &[String],
         wish: &mut spec::ContainerWish,
     ) -> std::io::Result<()> {
@@ -394,7 +393,7 @@ impl Starter {
         });
         if !wish.mounts.iter().any(|mount| mount.container_path == "/etc/hosts") {
             let hosts = dir.join("etc-hosts");
-            std::fs::write(&hosts, self.hosts(pod, of, ips))?;
+            std::fs::write(&hosts, self.hosts(pod, ips))?;
             wish.mounts.push(Mount {
                 relabel: true,
                 host_path: hosts.display().to_string(),
@@ -405,7 +404,7 @@ impl Starter {
         Ok(())
     }
 
-    fn hosts(&self, pod: &Pod, of: &SandboxWish, ips: &[String]) -> String {
+    fn hosts(&self, pod: &Pod, ips: &[String]) -> String {
         let mut text = if host_network(pod) {
             let own = std::fs::read_to_string("/etc/hosts").unwrap_or_default();
             format!("# Kubernetes-managed hosts file (host network).\n{own}")
@@ -415,7 +414,7 @@ impl Starter {
                 fe00::0\tip6-mcastprefix\nfe00::1\tip6-allnodes\nfe00::2\tip6-allrouters\n"
                 .to_owned();
             let full = spec::fqdn(pod, &self.shared.node);
-            let names = full.map_or(of.hostname.clone(), |f| format!("{f}\t{}", of.hostname));
+            let names = Vec::from_iter(full.into_iter().chain([spec::hostname(pod)])).join("\t");
             for ip in ips {
                 text.push_str(&format!("{ip}\t{names}\n"));
             }

@@ -244,7 +244,7 @@ pub fn cadvisor_metrics(
 
 /// The kubelet's `/stats/summary`.
 #[must_use]
-pub fn summary(node: &str, sample: &Sample, before: Option<&Sample>) -> Value {
+pub fn summary(node: &str, sample: &Sample, before: Option<&Sample>, traffic: &[Traffic]) -> Value {
     let passed = before.map(|b| sample.at.duration_since(b.at).as_secs_f64()).unwrap_or_default();
     let rate = |now: u64, then: Option<u64>| {
         let used = then.filter(|_| passed > 0.0).map(|then| now.saturating_sub(then))?;
@@ -260,21 +260,34 @@ pub fn summary(node: &str, sample: &Sample, before: Option<&Sample>) -> Value {
         .flat_map(|b| &b.containers)
         .map(|c| ((c.uid.as_str(), c.container.as_str()), c.cpu_ns))
         .collect();
-    let mut pods: BTreeMap<&str, (&Usage, Vec<Value>)> = BTreeMap::new();
-    for c in &sample.containers {
-        let then = old.get(&(c.uid.as_str(), c.container.as_str())).copied();
-        let shown = json!({
-            "name": c.container,
-            "cpu": cpu(c.cpu_ns, then),
-            "memory": {"time": at, "workingSetBytes": c.working_set_bytes},
-        });
-        pods.entry(&c.uid).or_insert_with(|| (c, Vec::new())).1.push(shown);
-    }
-    let pods = pods.into_values().map(|(of, containers)| {
+    let used = |all: &[&Usage], disk: &str| {
+        let sum = |of: fn(&Usage) -> u64| all.iter().map(|c| of(c)).sum::<u64>();
+        let then =
+            all.iter().map(|c| old.get(&(c.uid.as_str(), c.container.as_str())).copied()).sum();
         json!({
-            "podRef": {"name": of.pod, "namespace": of.namespace, "uid": of.uid},
-            "containers": containers,
+            "cpu": cpu(sum(|c| c.cpu_ns), then),
+            "memory": {"time": at, "workingSetBytes": sum(|c| c.working_set_bytes),
+                "usageBytes": sum(|c| c.memory_bytes), "rssBytes": sum(|c| c.rss_bytes)},
+            disk: {"time": at, "usedBytes": sum(|c| c.disk_bytes), "inodesUsed": sum(|c| c.inodes)},
         })
+    };
+    let container = |c: &&Usage| {
+        let mut shown = used(&[c], "rootfs");
+        shown["name"] = json!(c.container);
+        shown
+    };
+    let mut all = Vec::from_iter(&sample.containers);
+    all.sort_by_key(|c| &c.uid);
+    let pods = all.chunk_by(|a, b| a.uid == b.uid).map(|all| {
+        let (of, mut shown) = (all[0], used(all, "ephemeral-storage"));
+        shown["podRef"] = json!({"name": of.pod, "namespace": of.namespace, "uid": of.uid});
+        shown["containers"] = all.iter().map(container).collect();
+        let own = traffic.iter().filter(|t| t.pod == of.pod && t.namespace == of.namespace);
+        if let Some((name, n)) = own.flat_map(|t| &t.interfaces).find(|(name, _)| name == "eth0") {
+            shown["network"] = json!({"time": at, "name": name, "rxBytes": n.first(), "rxErrors": n.get(2),
+                "txBytes": n.get(8), "txErrors": n.get(10)});
+        }
+        shown
     });
     json!({
         "node": {
@@ -354,7 +367,7 @@ mod tests {
     #[test]
     fn the_summary_has_rates_from_two_samples() {
         let (before, now) = (sample(0, 1_000_000_000), sample(10, 3_000_000_000));
-        let page = summary("n1", &now, Some(&before));
+        let page = summary("n1", &now, Some(&before), &[]);
         let container = &page["pods"][0]["containers"][0];
         assert_eq!(container["cpu"]["usageNanoCores"], 200_000_000);
         assert_eq!(page["pods"][0]["podRef"]["uid"], "u");

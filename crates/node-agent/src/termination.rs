@@ -6,7 +6,9 @@ use std::path::Path;
 use crate::pod::Container;
 
 const FILE_BYTES_MAX: u64 = 4096;
-const LOG_BYTES_MAX: u64 = 2048;
+const LOG_BYTES_MAX: usize = 2048;
+/// Enough to hold the beginning of the longest line that a runtime writes.
+const READ_BYTES: u64 = 64 << 10;
 const LOG_LINES_MAX: usize = 80;
 
 /// The termination message of a run that has ended; empty where there is none.
@@ -15,7 +17,7 @@ pub(crate) fn message(run: &Container) -> String {
     if !text.is_empty() || run.exit_code == 0 || run.termination_policy != "FallbackToLogsOnError" {
         return text;
     }
-    let log = tail(Path::new(&run.log_path), 4 * LOG_BYTES_MAX);
+    let log = tail(Path::new(&run.log_path), READ_BYTES);
     from_log(&log)
 }
 
@@ -45,12 +47,8 @@ fn from_log(log: &str) -> String {
         Some(format!("{text}{end}"))
     };
     let lines: Vec<String> = log.lines().filter_map(parts).collect();
-    let mut from = lines.len().saturating_sub(LOG_LINES_MAX);
-    let size = |from: usize| lines[from..].iter().map(String::len).sum::<usize>();
-    while from < lines.len() && size(from) as u64 > LOG_BYTES_MAX {
-        from += 1;
-    }
-    lines[from..].concat()
+    let text = lines[lines.len().saturating_sub(LOG_LINES_MAX)..].concat().into_bytes();
+    String::from_utf8_lossy(&text[text.len().saturating_sub(LOG_BYTES_MAX)..]).into_owned()
 }
 
 #[cfg(test)]

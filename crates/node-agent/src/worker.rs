@@ -543,7 +543,9 @@ impl Worker {
         let inbox = self.inbox.clone();
         let tasks = shared.ctx.tasks.clone();
         let is_changed = self.local.stopped_for.get(&id) == Some(&Why::Changed);
-        tasks.job(async move {
+        // The next agent begins it anew.
+        let shutdown = shared.ctx.shutdown.clone();
+        let stop = async move {
             if is_changed {
                 tokio::time::sleep(CHANGE_PAUSE).await;
             }
@@ -554,22 +556,18 @@ impl Worker {
             let left = grace.saturating_sub(shared.ctx.clock.monotonic().saturating_sub(begun));
             // Whatever time the hook took, the process gets a moment of its own.
             let left = if grace.is_zero() { left } else { left.max(Duration::from_secs(2)) };
-            let shutdown = shared.ctx.shutdown.clone();
-            let stop = async {
-                match signal {
-                    Some(signal) => shared.runtime.stop_by(&id, signal, left).await,
-                    None => shared.runtime.stop_container(&id, left).await,
-                }
-            };
-            let stopped = tokio::select! {
-                () = shutdown.cancelled() => return,
-                stopped = stop => stopped,
+            let stopped = match signal {
+                Some(signal) => shared.runtime.stop_by(&id, signal, left).await,
+                None => shared.runtime.stop_container(&id, left).await,
             };
             if let Err(error) = stopped {
                 tracing::warn!(container = id, %error, "container not stopped");
             }
             inbox.stopped.lock().push(id);
             inbox.wake.notify_one();
+        };
+        tasks.job(async move {
+            shutdown.run_until_cancelled(stop).await.unwrap_or(());
         });
     }
 

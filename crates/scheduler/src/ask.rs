@@ -14,7 +14,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1 as meta;
 
 use crate::devices::{Wish, wishes};
 use crate::profile::Profile;
-use crate::seen::{Container, Pod, PodSpec};
+use crate::seen::{Container, Pod, PodSpec, Volume};
 
 /// The topology that is one node.
 pub const HOSTNAME: &str = "kubernetes.io/hostname";
@@ -134,7 +134,9 @@ fn sum(pod: &Pod, of: impl Fn(&Container) -> Amounts) -> Amounts {
 }
 
 fn asked(container: &Container) -> Amounts {
-    Amounts::read(container.resources.as_ref().and_then(|r| r.requests.as_ref()))
+    let mut asked = Amounts::read(container.resources.as_ref().and_then(|r| r.requests.as_ref()));
+    asked.max(&Amounts::read(container.holds.as_ref()));
+    asked
 }
 
 /// What a pod asks for.
@@ -168,6 +170,8 @@ pub struct Takes {
     pub ports: Vec<HostPort>,
     /// Its claims, by name.
     pub claims: Box<[String]>,
+    /// The disks that it names itself, and whether it only reads each.
+    pub disks: Box<[(String, bool)]>,
 }
 
 /// One pod affinity term; topologies are numbers of the snapshot's.
@@ -292,6 +296,8 @@ pub struct Ask {
     pub since_s: i64,
     /// What it takes.
     pub takes: Takes,
+    /// Those of its claims that must have been made for it.
+    pub ephemeral: Vec<String>,
     /// What others see of it.
     pub shape: Arc<Shape>,
     /// Its tolerations.
@@ -361,10 +367,15 @@ impl Ask {
         let since = since.or(pod.metadata.creation_timestamp.as_ref());
         let group = pod.metadata.labels.as_ref().and_then(|l| l.get(GROUP).zip(l.get(GROUP_MIN)));
         let images = spec.init_containers.iter().flatten().chain(&spec.containers);
-        let claims = spec.volumes.iter().flatten().filter_map(|v| {
-            let named = v.persistent_volume_claim.as_ref().map(|c| c.claim_name.clone());
-            let own = pod.metadata.name.as_deref().unwrap_or_default();
-            named.or_else(|| v.ephemeral.as_ref().map(|_| format!("{own}-{}", v.name)))
+        let volumes = || spec.volumes.iter().flatten();
+        let own = |v: &Volume| {
+            v.ephemeral
+                .as_ref()
+                .and(pod.metadata.name.as_ref())
+                .map(|pod| format!("{pod}-{}", v.name))
+        };
+        let claims = volumes().filter_map(|v| {
+            own(v).or_else(|| Some(v.persistent_volume_claim.as_ref()?.claim_name.clone()))
         });
         let weighed = sum(pod, |container| {
             let own = asked(container);
@@ -387,7 +398,9 @@ impl Ask {
                 weighed: (weighed.cpu, weighed.memory),
                 ports: host_ports(pod),
                 claims: claims.collect(),
+                disks: volumes().flat_map(Volume::disks).collect(),
             },
+            ephemeral: volumes().filter_map(own).collect(),
             images: images.filter_map(|c| c.image.as_deref().map(tagged)).collect(),
             shape: Arc::new(shape),
             spread,

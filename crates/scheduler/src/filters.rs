@@ -97,6 +97,7 @@ impl Plugin {
                 required || !ask.node_selector.is_empty()
             }
             Self::NodePorts => !ask.takes.ports.is_empty(),
+            Self::VolumeRestrictions if !ask.takes.disks.is_empty() => true,
             Self::VolumeRestrictions
             | Self::VolumeBinding
             | Self::VolumeZone
@@ -239,6 +240,12 @@ pub fn untolerated<'a>(ask: &Ask, node: &'a NodeState) -> Option<&'a Taint> {
 
 fn restrictions(cycle: &Cycle<'_>, node: &NodeState) -> Option<Refusal> {
     const WHY: &str = "node has pod using PersistentVolumeClaim with the same name and ReadWriteOncePod access mode";
+    for (disk, reads) in &cycle.ask.takes.disks {
+        let mut used = node.pods.iter().flat_map(|pod| &pod.takes.disks);
+        if used.any(|(other, reads_too)| other == disk && !(*reads && *reads_too)) {
+            return refuse(Plugin::VolumeRestrictions, "node(s) had no available disk", true);
+        }
+    }
     for claim in &cycle.volumes.alone {
         // Who uses it on another node would not go from there for a pod that comes here.
         if cycle.snapshot.users(claim).iter().any(|user| *user != node.name()) {

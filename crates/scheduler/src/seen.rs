@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{
-    Affinity, PodCondition, PodResourceClaim, PodResourceClaimStatus, PodSchedulingGate,
-    ResourceRequirements, Toleration, TopologySpreadConstraint,
+    Affinity, ISCSIVolumeSource, PodCondition, PodResourceClaim, PodResourceClaimStatus,
+    PodSchedulingGate, RBDVolumeSource, ResourceRequirements, Toleration, TopologySpreadConstraint,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
@@ -17,7 +17,7 @@ pub const NODE: [&str; 5] =
     ["metadata.labels", "spec.taints", "spec.unschedulable", "status.allocatable", "status.images"];
 
 /// The parts of a pod that a [`Pod`] is read from.
-pub const POD: [&str; 33] = [
+pub const POD: [&str; 38] = [
     "metadata.creationTimestamp",
     "metadata.deletionTimestamp",
     "metadata.generation",
@@ -25,6 +25,7 @@ pub const POD: [&str; 33] = [
     "metadata.ownerReferences",
     "spec.affinity",
     "spec.containers.image",
+    "spec.containers.name",
     "spec.containers.ports",
     "spec.containers.resources",
     "spec.containers.restartPolicy",
@@ -44,9 +45,13 @@ pub const POD: [&str; 33] = [
     "spec.tolerations",
     "spec.topologySpreadConstraints",
     "spec.volumes.ephemeral",
+    "spec.volumes.iscsi",
     "spec.volumes.name",
     "spec.volumes.persistentVolumeClaim",
+    "spec.volumes.rbd",
     "status.conditions",
+    "status.containerStatuses.name",
+    "status.containerStatuses.resources",
     "status.nominatedNodeName",
     "status.phase",
     "status.resourceClaimStatuses",
@@ -82,6 +87,17 @@ impl From<Read> for Pod {
             // What others see of it stays, and what it takes of the node.
             spec.volumes.iter_mut().for_each(|all| all.retain(|v| v.claims()));
             status.iter_mut().for_each(|status| status.conditions = None);
+            let told = status
+                .as_mut()
+                .and_then(|status| status.container_statuses.take())
+                .unwrap_or_default();
+            for container in &mut spec.containers {
+                let requests = |of: &Container| of.resources.as_ref()?.requests.clone();
+                let holds = told.iter().find(|told| told.name == container.name).and_then(requests);
+                if holds.is_some() && holds != requests(container) {
+                    container.holds = holds;
+                }
+            }
         }
         Self { metadata, spec, status }
     }
@@ -137,6 +153,9 @@ pub struct PodSpec {
 #[serde(rename_all = "camelCase", default)]
 #[allow(missing_docs)] // as in the API
 pub struct Container {
+    pub name: String,
+    /// What the node has given it, while that is not what it asks for (KEP-1287).
+    pub holds: Option<BTreeMap<String, Quantity>>,
     pub image: Option<String>,
     pub resources: Option<ResourceRequirements>,
     pub ports: Option<Vec<ContainerPort>>,
@@ -154,7 +173,7 @@ pub struct ContainerPort {
     pub protocol: Option<String>,
 }
 
-/// A volume, as far as it is a claim's.
+/// A volume, as far as other pods may want it too.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 #[allow(missing_docs)] // as in the API
@@ -162,6 +181,8 @@ pub struct Volume {
     pub name: String,
     pub persistent_volume_claim: Option<VolumeClaim>,
     pub ephemeral: Option<Ephemeral>,
+    pub iscsi: Option<Box<ISCSIVolumeSource>>,
+    pub rbd: Option<Box<RBDVolumeSource>>,
 }
 
 /// A claim by name.
@@ -178,7 +199,22 @@ pub struct Ephemeral {}
 
 impl Volume {
     fn claims(&self) -> bool {
-        self.persistent_volume_claim.is_some() || self.ephemeral.is_some()
+        self.persistent_volume_claim.is_some()
+            || self.ephemeral.is_some()
+            || self.disks().next().is_some()
+    }
+
+    /// The names of its disk, and whether that is only read.
+    pub(crate) fn disks(&self) -> impl Iterator<Item = (String, bool)> {
+        let images = self.rbd.iter().flat_map(|rbd| {
+            rbd.monitors.iter().map(|at| {
+                (format!("{at} {:?} {}", rbd.pool, rbd.image), rbd.read_only == Some(true))
+            })
+        });
+        self.iscsi
+            .iter()
+            .map(|iscsi| (iscsi.iqn.clone(), iscsi.read_only == Some(true)))
+            .chain(images)
     }
 }
 
@@ -187,6 +223,7 @@ impl Volume {
 #[serde(rename_all = "camelCase", default)]
 #[allow(missing_docs)] // as in the API
 pub struct PodStatus {
+    pub container_statuses: Option<Vec<Container>>,
     pub phase: Option<String>,
     pub start_time: Option<Time>,
     pub nominated_node_name: Option<String>,

@@ -32,6 +32,8 @@ pub type Handle = (String, String);
 struct Claim {
     key: Key,
     uid: String,
+    /// The uid of its controller.
+    owner: Option<String>,
     /// The volume it is bound to, empty before.
     volume: String,
     /// The node that was chosen for it, or empty.
@@ -152,6 +154,13 @@ impl Storage {
         let read = Claim {
             key: key.clone(),
             uid: claim.metadata.uid.clone().unwrap_or_default(),
+            owner: claim
+                .metadata
+                .owner_references
+                .iter()
+                .flatten()
+                .find(|o| o.controller == Some(true))
+                .map(|o| o.uid.clone()),
             volume: spec.volume_name.filter(|_| bound).unwrap_or_default(),
             selected: noted(SELECTED_NODE).unwrap_or_default(),
             class: spec.storage_class_name.unwrap_or_default(),
@@ -243,6 +252,14 @@ impl Storage {
             demand.attached.extend(self.handle(&key));
             match claim {
                 None => demand.blocked = Some(format!("persistentvolumeclaim {name:?} not found")),
+                Some(claim)
+                    if ask.ephemeral.contains(name) && claim.owner.as_ref() != Some(&ask.uid) =>
+                {
+                    demand.blocked = Some(format!(
+                        "PVC {key} was not created for pod {} (pod is not owner)",
+                        ask.key
+                    ));
+                }
                 Some(claim) if claim.leaving => {
                     demand.blocked =
                         Some(format!("persistentvolumeclaim {name:?} is being deleted"));
@@ -389,11 +406,12 @@ fn on(nodes: Option<&NodeSelector>, node: &Node) -> bool {
 /// Whether a node is in the zone that a volume's labels name; several are joined by `__`.
 fn zoned(volume: &Volume, node: &Node) -> bool {
     let label = |name: &str| node.metadata.labels.as_ref().and_then(|l| l.get(name));
-    ZONES.iter().all(|name| match (volume.labels.get(*name), label(name)) {
-        (None, _) => true,
-        (Some(zones), Some(own)) => zones.split("__").any(|zone| zone == own),
-        (Some(_), None) => false,
-    })
+    ZONES.iter().all(|name| label(name).is_none())
+        || ZONES.iter().all(|name| match (volume.labels.get(*name), label(name)) {
+            (None, _) => true,
+            (Some(zones), Some(own)) => zones.split("__").any(|zone| zone == own),
+            (Some(_), None) => false,
+        })
 }
 
 #[cfg(test)]

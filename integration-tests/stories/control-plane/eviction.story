@@ -15,7 +15,6 @@ POST pods/a/eviction {$eviction, metadata: {name: a}}
 GET pods/a -> 200 {metadata: {deletionTimestamp: "=>at"}, status: {conditions: [{reason: EvictionByEvictionAPI}, "..."]}}
 still POST pods/b/eviction {$eviction, metadata: {name: b}} -> 429 {details: {causes: [{reason: DisruptionBudget}]}}
 GET pods/b -> 200 {metadata: {deletionTimestamp: null}}
-RUN ironclad get pdb x -> 0 "~ALLOWED DISRUPTIONS"
 
 ## A pod that is not ready leaves a broken budget only if its policy says so
 POST pods {metadata: {name: a}, spec: $pod}

@@ -1,9 +1,7 @@
 let quick terminationGracePeriodSeconds: 0
 let a metadata: {name: a}
 let sh image: "sh:1"
-let idle $sh, args: [-c, sleep 999]
 let in RUN ironclad exec a -- /sh -c
-let ready {status: {conditions: [{type: Ready, status: "True"}, "..."]}}
 let files containers: [{name: c, $sh, args: [-c, "echo is $(hostname).; cat /etc/hosts /etc/resolv.conf; sleep 999"]}]
 let web $quick, containers: [{name: c, $sh, ports: [{name: web, containerPort: 8080}], workingDir: /dev/shm,
   args: [-c, "hostname >index.html; httpd -p 8082; httpd -p 8081; httpd -fp 8080"]}]
@@ -25,18 +23,23 @@ POST pods {$a, spec: {$quick, $files, hostNetwork: true, dnsPolicy: ClusterFirst
 soon GET pods/a/log -> 200 ["~hosts file (host network).", "~search $ns.svc", "~nameserver 192.0.2.2", "..."]
 GET pods/a/log -> 200 "!~nameserver 192.0.2.3"
 
+## A pod that goes by its full name still knows its short one
+POST pods {$a, spec: {$quick, $files, subdomain: sub, setHostnameAsFQDN: true}}
+soon GET pods/a/log -> 200 ["~is a.sub.$ns.svc.cluster.local.", "~nameserver", "..."]
+GET pods/a/log -> 200 "~.cluster.local\ta\n"
+
 ## Services and the pods of headless ones have names, both ways
 let zone $ns.svc.cluster.local
 POST services {metadata: {name: sub}, spec: {clusterIP: None, selector: {app: a}, ports: [{name: web, port: 80, targetPort: web}]}}
 POST services {metadata: {name: my-db}, spec: {selector: {app: a}, ports: [{name: a-b, port: 80, targetPort: web}]}}
   -> 201 {spec: {clusterIP: "=>vip"}}
 POST services {metadata: {name: far}, spec: {type: ExternalName, externalName: my-db.$zone}}
-POST pods {metadata: {name: a, labels: {app: a}}, spec: {$web, hostname: h, subdomain: sub, setHostnameAsFQDN: true}}
+POST pods {metadata: {name: a, labels: {app: a}}, spec: {$web, hostname: h, subdomain: sub}}
 soon GET pods/a -> 200 {status: {phase: Running, podIP: "=>ip"}}
 $in 'cat /etc/hosts; env' -> 0 ["~$ip\th.sub.$zone\th\n", "~MY_DB_SERVICE_HOST=$vip", "~MY_DB_SERVICE_PORT_A_B=80", "!~SUB_", "!~FAR_",
   "~MY_DB_PORT=tcp://$vip:80", "~MY_DB_PORT_80_TCP_ADDR=$vip", "~KUBERNETES_SERVICE_PORT_HTTPS=443", "..."]
 soon $in 'nslookup -type=a h.sub.$zone' -> 0 "~Address: $ip"
-soon $in 'timeout 2 wget -qO- far' -> 0 h.sub.$zone
+soon $in 'timeout 2 wget -qO- far' -> 0 h
 $in 'nslookup -type=srv _web._tcp.sub.$zone; nslookup -type=srv _a-b._tcp.my-db.$zone; nslookup $ip; nslookup $vip'
   -> 0 ["~ 8080 h.sub.$zone", "~ 80 my-db.$zone", "~name = h.sub.$zone", "~name = my-db.$zone", "..."]
 $in 'nslookup -type=a $(echo $ip | tr . -).$ns.pod.cluster.local' -> 0 "~Address: $ip"

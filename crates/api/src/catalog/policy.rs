@@ -62,6 +62,7 @@ pub(super) const COORDINATION: &[Row] =
 
 pub(super) const NODE: &[Row] =
     &[Row::cluster(("node.k8s.io", "v1"), "RuntimeClass", "runtimeclasses")
+        .create_on_update()
         .update_needs_version()
         .columns("Name, Handler, Age", columns::groups::runtime_class)
         .rules(rules::groups::runtime_class)

@@ -8,6 +8,9 @@ pub(crate) fn update(new: &mut Value, old: &Value) {
     keep_allocated(n, o);
     align_addresses(n, o);
     drop_unused(n, o);
+    if kind(n) != "LoadBalancer" {
+        new.remove_at(&["status", "loadBalancer", "ingress"]);
+    }
 }
 
 /// A new service that names its address once, names it in the list too.

@@ -4,7 +4,6 @@
 //! <https://kubernetes.io/docs/reference/access-authn-authz/certificate-signing-requests/#authorization>.
 
 use api::error::ApiError;
-use api::object::Value;
 use auth::request::CertificateRequest;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -15,6 +14,8 @@ use crate::layers::rbac::Attributes;
 const GROUP: &str = "certificates.k8s.io";
 /// The signer of certificates that the API server itself accepts.
 const CLIENT_SIGNER: &str = "kubernetes.io/kube-apiserver-client";
+const NODE_SIGNERS: [&str; 2] =
+    ["kubernetes.io/kubelet-serving", "kubernetes.io/kube-apiserver-client-kubelet"];
 
 /// Checks a write of this group.
 pub(super) fn validate(review: &Review<'_>) -> Result<(), ApiError> {
@@ -27,27 +28,27 @@ pub(super) fn validate(review: &Review<'_>) -> Result<(), ApiError> {
             let of = review.old.and_then(|old| old.str_at(&["spec", "signerName"]));
             permitted(review, "approve", of.unwrap_or(signer), "approve requests with")
         }
-        ("certificatesigningrequests", "status") => {
-            let of = |object: &Value| {
-                let failed = |c: &&Value| c.str_at(&["type"]) == Some("Failed");
-                let conditions = object.at(&["status", "conditions"]).map(Value::items);
-                let failed = conditions.unwrap_or_default().iter().find(failed).cloned();
-                (object.at(&["status", "certificate"]).cloned(), failed)
-            };
-            match review.old {
-                Some(old) if of(old) != of(review.object) => {
-                    let signer = old.str_at(&["spec", "signerName"]).unwrap_or_default();
-                    permitted(review, "sign", signer, "sign requests with")
-                }
-                _ => Ok(()),
+        ("certificatesigningrequests", "status") => match review.old {
+            Some(old) if old["status"] != review.object["status"] => {
+                let signer = old.str_at(&["spec", "signerName"]).unwrap_or_default();
+                permitted(review, "sign", signer, "sign requests with")
             }
-        }
-        ("certificatesigningrequests", "") if review.old.is_none() && signer == CLIENT_SIGNER => {
+            _ => Ok(()),
+        },
+        ("certificatesigningrequests", "") if review.old.is_none() => {
             let request = review.object.str_at(&["spec", "request"]).unwrap_or_default();
             // What cannot be read is refused by the kind's own rules, or later by the signer.
             let pem = STANDARD.decode(request).unwrap_or_default();
-            let groups = CertificateRequest::parse(&pem).map(|r| r.groups).unwrap_or_default();
-            if groups.iter().any(|group| group == auth::identity::MASTERS) {
+            let Ok(asked) = CertificateRequest::parse(&pem) else { return Ok(()) };
+            let user = &review.request.user;
+            if NODE_SIGNERS.contains(&signer) && user.node().is_some() && asked.name != user.name {
+                return Err(
+                    review.forbidden(format!("can only create a node CSR with CN={}", user.name))
+                );
+            }
+            if signer == CLIENT_SIGNER
+                && asked.groups.iter().any(|group| group == auth::identity::MASTERS)
+            {
                 return Err(review.forbidden(format!(
                     "use of {CLIENT_SIGNER} signer with system:masters group is not allowed"
                 )));

@@ -63,7 +63,7 @@ pub(super) fn mutate(review: &mut Review<'_>) {
 
 /// Refuses a pod or claim out of bounds.
 pub(super) fn validate(review: &Review<'_>) -> Result<(), ApiError> {
-    let pod = review.creates("", "pods");
+    let pod = review.creates("", "pods") || review.request.subresource == "resize";
     let claim = review.is("", "persistentvolumeclaims");
     if !pod && !claim {
         return Ok(());
@@ -122,7 +122,7 @@ fn bounds(limit: &Value, requests: &Value, limits: &Value) -> Vec<String> {
         let Some(least) = quantity(bound) else { continue };
         let head = format!("minimum {key} usage per {kind} is {}", bound.text());
         match (known(requests, key), known(limits, key)) {
-            (None, _) => errors.push(format!("{head}. No request is specified")),
+            (None, _) => errors.push(format!("{head}.  No request is specified")),
             (Some((q, shown)), _) if q < least => {
                 errors.push(format!("{head}, but request is {}", shown.text()));
             }
@@ -136,7 +136,7 @@ fn bounds(limit: &Value, requests: &Value, limits: &Value) -> Vec<String> {
         let Some(most) = quantity(bound) else { continue };
         let head = format!("maximum {key} usage per {kind} is {}", bound.text());
         match (known(limits, key), known(requests, key)) {
-            (None, _) => errors.push(format!("{head}. No limit is specified")),
+            (None, _) => errors.push(format!("{head}.  No limit is specified")),
             (Some((q, shown)), _) if q > most => {
                 errors.push(format!("{head}, but limit is {}", shown.text()));
             }
@@ -172,7 +172,7 @@ fn claim_errors(limit: &Value, spec: &Value) -> Vec<String> {
             let Some(edge) = quantity(bound) else { continue };
             let head = format!("{word} {key} usage per PersistentVolumeClaim is {}", bound.text());
             match requests.get(key).and_then(quantity) {
-                None => errors.push(format!("{head}. No request is specified")),
+                None => errors.push(format!("{head}.  No request is specified")),
                 Some(q) if (field == "min" && q < edge) || (field == "max" && q > edge) => {
                     errors.push(format!("{head}, but request is {}", requests[key].text()));
                 }
@@ -204,7 +204,7 @@ mod tests {
                 "{}",
                 r#"{"cpu":"1"}"#,
                 vec![
-                    "minimum cpu usage per Container is 50m. No request is specified".to_owned(),
+                    "minimum cpu usage per Container is 50m.  No request is specified".to_owned(),
                     format!("{head} no request is specified or request is 0"),
                 ],
             ),

@@ -11,10 +11,22 @@ use crate::layers::rbac::{Attributes, Rule};
 const GROUP: &str = "rbac.authorization.k8s.io";
 /// Permissions that are checked one by one: a rule names the product of its lists.
 const PERMISSIONS_MAX: usize = 100_000;
+const VERBS_MAX: usize = 16;
 
 /// Checks a role's rules, or those that a binding hands out.
 pub(super) fn validate(review: &mut Review<'_>) -> Result<(), ApiError> {
     if review.resource.group != GROUP {
+        return Ok(());
+    }
+    // What the garbage collector changes grants nothing. Labels do: they gather a role into others.
+    let meant = |object: &Value| {
+        let mut object = object.clone();
+        for key in ["finalizers", "ownerReferences", "managedFields", "resourceVersion"] {
+            object.remove_at(&["metadata", key]);
+        }
+        object
+    };
+    if review.old.is_some_and(|old| meant(old) == meant(review.object)) {
         return Ok(());
     }
     let read = |object: &Value| -> Vec<Rule> {
@@ -22,10 +34,7 @@ pub(super) fn validate(review: &mut Review<'_>) -> Result<(), ApiError> {
     };
     match review.resource.plural.as_ref() {
         "roles" | "clusterroles" => {
-            let same = |part| review.old.is_some_and(|old| old[part] == review.object[part]);
-            if (same("rules") && same("aggregationRule"))
-                || may(review, "escalate", &review.resource.plural, api::meta::name(review.object))
-            {
+            if may(review, "escalate", &review.resource.plural, api::meta::name(review.object)) {
                 return Ok(());
             }
             // Selectors can gather the rules of any role.
@@ -74,7 +83,16 @@ fn covered(review: &Review<'_>, rules: &[Rule]) -> Result<(), ApiError> {
     }
     let missing: Vec<String> = review.api.authorizer.with_policy(|policy| {
         let held: Vec<&Rule> = policy.rules(user, &review.request.namespace).collect();
-        rules.iter().filter(|rule| !rule.covered_by(&held)).map(show).collect()
+        let lacking = |rule: &Rule| {
+            let lacks = |verb: &&String| {
+                !Rule { verbs: vec![(*verb).clone()], ..rule.clone() }.covered_by(&held)
+            };
+            // Each verb is looked at with a copy of the rule.
+            let verbs =
+                rule.verbs.iter().filter(|verb| rule.verbs.len() > VERBS_MAX || lacks(verb));
+            show(&Rule { verbs: verbs.cloned().collect(), ..rule.clone() })
+        };
+        rules.iter().filter(|rule| !rule.covered_by(&held)).map(lacking).collect()
     });
     if missing.is_empty() {
         return Ok(());

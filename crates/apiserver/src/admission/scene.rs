@@ -259,6 +259,7 @@ fn authorizer(review: &Review<'_>) -> Val {
             subresource: &asked.subresource,
             namespace: &asked.namespace,
             name: &asked.name,
+            fields: "",
             path: &asked.path,
         };
         let user = account.as_ref().unwrap_or(&user);

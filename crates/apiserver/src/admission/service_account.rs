@@ -41,6 +41,7 @@ pub(super) async fn mutate(review: &mut Review<'_>) -> Result<(), ApiError> {
     {
         review.object.set_at(&["spec", "imagePullSecrets"], secrets.clone());
     }
+    check_secrets(review, &account)?;
     let wanted = review
         .object
         .bool_at(&["spec", "automountServiceAccountToken"])
@@ -48,6 +49,25 @@ pub(super) async fn mutate(review: &mut Review<'_>) -> Result<(), ApiError> {
         .unwrap_or(true);
     if wanted {
         mount(review.object, api::meta::uid(&account));
+    }
+    Ok(())
+}
+
+/// An account may list the only secrets that its pods use.
+fn check_secrets(review: &Review<'_>, account: &Value) -> Result<(), ApiError> {
+    if api::meta::annotation(account, "kubernetes.io/enforce-mountable-secrets") != Some("true") {
+        return Ok(());
+    }
+    for part in ["volumes", "initContainers", "containers", "imagePullSecrets"] {
+        let listed = account[if part == "imagePullSecrets" { part } else { "secrets" }].items();
+        let allowed = |name: &str| listed.iter().any(|secret| secret["name"].text() == name);
+        let spec = object([(part, review.object["spec"][part].clone())]);
+        if let Some(name) = crate::layers::node::other_secret(&spec, allowed) {
+            return Err(review.forbidden(format!(
+                "secret {name:?} in {part} is not allowed because service account {} does not reference that secret",
+                api::meta::name(account)
+            )));
+        }
     }
     Ok(())
 }

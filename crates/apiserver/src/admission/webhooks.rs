@@ -126,6 +126,9 @@ async fn ask(review: &Review<'_>, hook: &Hook) -> Result<Option<Value>, ApiError
         match Scene::set(review, &seen, place.as_deref(), &Value::Null).meets(conditions) {
             Ok(true) => {}
             Ok(false) => return Ok(None),
+            Err(error) if hook["failurePolicy"].text() != "Ignore" => {
+                return Err(review.forbidden(error.to_string()));
+            }
             Err(error) => return failed(format!("match conditions: {error}")),
         }
     }

@@ -113,7 +113,7 @@ fn access(api: &Api, user: &User, object: &Value) -> Value {
             subresource: ask("resourceAttributes", "subresource"),
             namespace: ask("resourceAttributes", "namespace"),
             name: ask("resourceAttributes", "name"),
-            path: "",
+            ..Attributes::default()
         }
     };
     let mut status = Value::Object(Map::default());

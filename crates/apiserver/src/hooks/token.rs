@@ -5,6 +5,7 @@ use api::object::Value;
 use auth::token::{Bound, Claims, Reference};
 
 use crate::admission::{self, node_restriction};
+use crate::layers::rbac::Attributes;
 use crate::registry::{Api, decode};
 use crate::request::{Action, Object, Outcome, Request};
 
@@ -94,12 +95,51 @@ async fn allow_node(api: &Api, request: &Request, asked: &Value) -> Result<(), A
     let name = asked["spec"]["boundObjectRef"]["name"].text().to_owned();
     let pods = api.resource("", "v1", "pods");
     let pod = api.find(&pods, &request.namespace, &name).await?.map(|entry| entry.parse());
-    node_restriction::token(asked, pod.as_ref(), node).map_err(|message| ApiError::Forbidden {
-        resource: request.resource.resource_name(),
-        name: request.name.clone(),
-        message,
-        causes: Vec::new(),
-    })
+    let known = |audience: &Value| match &pod {
+        Some(pod) if !is_audience(api, request, pod, audience.text()) => Err(format!(
+            "audience {audience} not found in pod spec volume, {} is not authorized to request tokens for this audience",
+            request.user.name
+        )),
+        _ => Ok(()),
+    };
+    let allowed = node_restriction::token(asked, pod.as_ref(), node);
+    allowed.and_then(|()| asked["spec"]["audiences"].items().iter().try_for_each(known)).map_err(
+        |message| ApiError::Forbidden {
+            resource: request.resource.resource_name(),
+            name: request.name.clone(),
+            message,
+            causes: Vec::new(),
+        },
+    )
+}
+
+/// Whether a volume of the pod needs tokens for this audience, or the node is permitted them (KEP-4412).
+fn is_audience(api: &Api, request: &Request, pod: &Value, audience: &str) -> bool {
+    let get = |plural, key: &str| {
+        api.cache.shelf(plural).get(key).map(|entry| entry.parse()).unwrap_or_default()
+    };
+    let needs = |volume: &Value| {
+        let own = format!("{}-{}", api::meta::name(pod), volume["name"].text());
+        let claim = if volume.has("ephemeral") {
+            &own
+        } else {
+            volume["persistentVolumeClaim"]["claimName"].text()
+        };
+        let claim = get("persistentvolumeclaims", &format!("{}/{claim}", request.namespace));
+        let bound = get("persistentvolumes", claim["spec"]["volumeName"].text());
+        let driver =
+            get("csidrivers", volume.get("csi").unwrap_or(&bound["spec"]["csi"])["driver"].text());
+        let projected = volume["projected"]["sources"]
+            .items()
+            .iter()
+            .filter_map(|source| source.get("serviceAccountToken"));
+        projected
+            .chain(driver["spec"]["tokenRequests"].items())
+            .any(|token| token["audience"].text() == audience)
+    };
+    let verb = "request-serviceaccounts-token-audience";
+    let ask = Attributes { verb, resource: audience, subresource: "", ..request.attributes() };
+    pod["spec"]["volumes"].items().iter().any(needs) || api.authorizer.allows(&request.user, &ask)
 }
 
 /// Whom the token is for: those asked for, or ourselves.

@@ -197,7 +197,7 @@ pub(crate) fn impersonate(
     } else {
         auth::identity::AUTHENTICATED
     };
-    if !groups.iter().any(|g| g == class) {
+    if !groups.iter().any(|g| g == class || g == auth::identity::UNAUTHENTICATED) {
         groups.push(class.to_owned());
     }
     Ok(Arc::new(User { name, uid, groups, extra }))
@@ -223,7 +223,15 @@ impl Wanted<'_> {
         group: &str,
     ) -> Result<(), ApiError> {
         let may = |group: &str, resource: &str, subresource: &str, namespace: &str, name: &str| {
-            let ask = Attributes { verb, group, resource, subresource, namespace, name, path: "" };
+            let ask = Attributes {
+                verb,
+                group,
+                resource,
+                subresource,
+                namespace,
+                name,
+                ..Attributes::default()
+            };
             authorizer.check(user, &ask)
         };
         match self.account {

@@ -3,9 +3,21 @@
 //! Specified by <https://kubernetes.io/docs/reference/access-authn-authz/node/>.
 
 use api::object::Value;
+use api::selector::FieldSelector;
 
 use super::rbac::Attributes;
 use crate::storage::cache::Cache;
+
+/// Where a pod names secrets.
+const SECRETS: &[(&str, &str)] = &[
+    ("secretRef", "name"),
+    ("secretKeyRef", "name"),
+    ("secret", "secretName"),
+    ("secret", "name"),
+    ("imagePullSecrets", "name"),
+    ("nodePublishSecretRef", "name"),
+    ("azureFile", "secretName"),
+];
 
 /// Whether the graph of pods says something of what is asked, and what; `None` leaves it to the node's role.
 pub(super) fn decide(cache: &Cache, node: &str, ask: &Attributes<'_>) -> Option<bool> {
@@ -15,6 +27,10 @@ pub(super) fn decide(cache: &Cache, node: &str, ask: &Attributes<'_>) -> Option<
     let pods = |namespace: &str| {
         if namespace.is_empty() { Vec::new() } else { pods_of(cache, node, namespace) }
     };
+    let selects = |field| {
+        ask.verb != "get"
+            && FieldSelector::parse(ask.fields).is_ok_and(|all| all.pinned(field) == Some(node))
+    };
     Some(match (ask.group, ask.resource) {
         ("", "secrets" | "configmaps") => {
             read && named
@@ -23,8 +39,17 @@ pub(super) fn decide(cache: &Cache, node: &str, ask: &Attributes<'_>) -> Option<
                         && !ask.namespace.is_empty()
                         && volumes_of(cache, node).iter().any(|v| names_secret(v, ask))))
         }
-        ("", "persistentvolumeclaims") if ask.subresource.is_empty() => {
-            read && named && pods(ask.namespace).iter().any(|pod| mentions(pod, ask))
+        ("", "nodes") if read && ask.subresource.is_empty() => {
+            ask.name == node || selects("metadata.name")
+        }
+        ("", "pods") if read && ask.subresource.is_empty() => {
+            let pod = cache.shelf("pods").get(&format!("{}/{}", ask.namespace, ask.name));
+            selects("spec.nodeName")
+                || pod.is_some_and(|pod| pod.parse()["spec"]["nodeName"].text() == node)
+        }
+        ("", "persistentvolumeclaims") => {
+            let reports = ask.subresource == "status" && matches!(ask.verb, "update" | "patch");
+            (read || reports) && named && pods(ask.namespace).iter().any(|pod| mentions(pod, ask))
         }
         ("", "serviceaccounts") if ask.subresource == "token" => {
             ask.verb == "create" && pods(ask.namespace).iter().any(|pod| mentions(pod, ask))
@@ -110,20 +135,26 @@ fn mentions(pod: &Value, ask: &Attributes<'_>) -> bool {
             let named = spec["resourceClaims"].items().iter();
             return made.chain(named).any(|c| c["resourceClaimName"].text() == ask.name);
         }
-        "secrets" => &[
-            ("secretRef", "name"),
-            ("secretKeyRef", "name"),
-            ("secret", "secretName"),
-            ("secret", "name"),
-            ("imagePullSecrets", "name"),
-            ("nodePublishSecretRef", "name"),
-            ("azureFile", "secretName"),
-        ],
+        "secrets" => SECRETS,
         _ => &[("configMapRef", "name"), ("configMapKeyRef", "name"), ("configMap", "name")],
     };
     refers(spec, &mut |key, inner| {
         keys.iter().any(|(k, field)| *k == key && inner[*field].text() == ask.name)
     })
+}
+
+/// A secret that a pod's spec names and that is not `allowed`.
+pub(crate) fn other_secret(spec: &Value, allowed: impl Fn(&str) -> bool) -> Option<String> {
+    let mut found = None;
+    refers(spec, &mut |key, inner| {
+        let mut names = SECRETS
+            .iter()
+            .filter(|(k, _)| *k == key)
+            .filter_map(|(_, field)| inner[*field].as_str());
+        found = names.find(|name| !allowed(name)).map(str::to_owned);
+        found.is_some()
+    });
+    found
 }
 
 /// Whether a volume of the cluster needs the secret that is asked for; those of controllers are not for nodes.

@@ -18,6 +18,8 @@ pub(crate) struct Attributes<'a> {
     pub(crate) subresource: &'a str,
     pub(crate) namespace: &'a str,
     pub(crate) name: &'a str,
+    /// The field selector of a list or watch.
+    pub(crate) fields: &'a str,
     /// Where there is no resource.
     pub(crate) path: &'a str,
 }

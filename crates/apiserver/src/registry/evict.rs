@@ -55,10 +55,8 @@ impl Api {
         let phase = pod.str_at(&["status", "phase"]);
         let idle = matches!(phase, Some("Succeeded" | "Failed" | "Pending"))
             || api::meta::deletion_timestamp(&pod).is_some();
-        if !idle {
-            let spent = self.spend_budget(request, &pod, options).await?;
-            self.mark(request, &mut delete, spent, options).await?;
-        }
+        let spent = if idle { None } else { self.spend_budget(request, &pod, options).await? };
+        self.mark(request, &mut delete, spent, options).await?;
         let request = Request { action: Action::Delete(delete.clone()), ..request.clone() };
         self.delete(&request, &delete).await?;
         Ok(Outcome::Status { status: success(), code: 201 })

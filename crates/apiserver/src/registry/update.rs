@@ -54,9 +54,6 @@ impl Api {
         }
         decode::place(&mut object, namespace, &request.name)?;
         let version = api::meta::resource_version(&object).to_owned();
-        if version.is_empty() && resource.update_needs_version {
-            return Err(needs_version(request));
-        }
         if !version.is_empty() && version.parse::<u64>().is_err() {
             return Err(ApiError::Unexpected(format!(
                 "strconv.ParseUint: parsing {version:?}: invalid syntax"
@@ -86,6 +83,9 @@ impl Api {
             Some(old) => {
                 if !uid.is_empty() && uid != api::meta::uid(old) {
                     return Err(uid_conflict(request, &uid, api::meta::uid(old)));
+                }
+                if version.is_empty() && resource.update_needs_version {
+                    return Err(needs_version(request));
                 }
                 Ok(Change { pinned: !version.is_empty(), ..Change::to(wanted()?) })
             }

@@ -15,7 +15,9 @@ use k8s_openapi::api::core::v1::{Node, Pod, PodSpec, Taint, Toleration};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use serde_json::json;
 
-use crate::pods::{adopters, available_in, claim, is_ready, orphans, phase, picks, share};
+use crate::pods::{
+    adopters, available_in, claim, is_controlled, is_ready, orphans, phase, picks, share,
+};
 use crate::revisions::{self, HASH, hash_of};
 
 /// Pods created or deleted at once.
@@ -43,6 +45,8 @@ pub struct Seen {
     /// Selected, and controlled by nobody.
     orphans: Vec<Arc<Pod>>,
     revisions: Vec<Arc<ControllerRevision>>,
+    /// Selected revisions that nobody controls, as a namesake leaves them.
+    strays: Vec<Arc<ControllerRevision>>,
     /// Names of revisions that belong to others.
     taken: BTreeSet<String>,
 }
@@ -86,6 +90,11 @@ impl Controller for DaemonSets {
             nodes: cache.list::<Node>(),
             own: cache.find::<Pod>("owner", uid),
             orphans: orphans(cache, &key.namespace, selector(&set)),
+            strays: others
+                .clone()
+                .filter(|r| !is_controlled(&r.metadata) && picks(selector(&set), r.as_ref()))
+                .cloned()
+                .collect(),
             taken: others.filter_map(|r| r.metadata.name.clone()).collect(),
             revisions,
             set,
@@ -95,7 +104,15 @@ impl Controller for DaemonSets {
     fn reconcile(seen: &Seen, now: Timestamp) -> Plan {
         let set = &*seen.set;
         let Some(spec) = &set.spec else { return Plan::new() };
-        let (mut plan, own) = claim(Plan::new(), set, selector(set), &seen.own, &seen.orphans);
+        let (plan, _) = claim(Plan::new(), set, selector(set), &[], &seen.strays);
+        if !plan.is_empty() {
+            return plan;
+        }
+        let (mut plan, own) = claim(plan, set, selector(set), &seen.own, &seen.orphans);
+        // Until they are its own, they would be made a second time.
+        if !plan.is_empty() {
+            return plan;
+        }
         let by_node = by_node(&own);
         if set.metadata.deletion_timestamp.is_some() {
             return status(plan, seen, &by_node, "", now);
@@ -208,6 +225,7 @@ fn tolerations(spec: &PodSpec) -> Vec<Toleration> {
                 && t.effect.as_deref() == Some(effect)
                 && t.operator.as_deref() == Some("Exists")
         };
+        all.iter_mut().filter(|t| known(t)).for_each(|t| t.toleration_seconds = None);
         if !all.iter().any(known) {
             all.push(Toleration {
                 key: Some(key.to_owned()),

@@ -132,7 +132,11 @@ impl Controller for Deployments {
         let scaled = |set: &Arc<ReplicaSet>| {
             replicas(set) > 0 && annotation(set, DESIRED).is_some_and(|desired| desired != wanted)
         };
-        plan = if spec.paused == Some(true) || seen.sets.iter().any(scaled) {
+        plan = if spec.paused == Some(true) {
+            let new = newest(&seen.deployment, &seen.sets).or(seen.sets.last());
+            let old = seen.sets.iter().filter(|set| new.is_none_or(|new| !Arc::ptr_eq(new, set)));
+            tidy(scale(plan, seen), &Vec::from_iter(old), spec)
+        } else if seen.sets.iter().any(scaled) {
             scale(plan, seen)
         } else {
             roll(plan, seen, spec)
@@ -187,7 +191,9 @@ pub(crate) fn newest<'a>(
 
 fn set_name(deployment: &Deployment) -> String {
     let name = deployment.metadata.name.as_deref().unwrap_or_default();
-    format!("{name}-{}", hash(deployment))
+    let hash = hash(deployment);
+    // A name has 253 characters at most.
+    format!("{name:.0$}-{hash}", 252 - hash.len())
 }
 
 fn hash(deployment: &Deployment) -> String {

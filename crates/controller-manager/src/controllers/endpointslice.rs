@@ -76,10 +76,16 @@ impl Controller for EndpointSlices {
     fn observe(cache: &Cache, key: &Key) -> Option<Seen> {
         let service = cache.at::<Service>(key)?;
         let with_node = |pod: Arc<Pod>| {
-            let node = pod.spec.as_ref().and_then(|s| s.node_name.clone());
-            (pod, node.and_then(|name| cache.get::<Node>("", &name)))
+            let node = pod
+                .spec
+                .as_ref()
+                .and_then(|s| s.node_name.as_ref())
+                .map(|name| cache.get::<Node>("", name));
+            // Nobody answers for a pod whose node is gone.
+            (!matches!(node, Some(None)) || publishes_unready(&service))
+                .then(|| (pod, node.flatten()))
         };
-        let pods = selected(cache, &service)?.into_iter().map(with_node).collect();
+        let pods = selected(cache, &service)?.into_iter().filter_map(with_node).collect();
         let zones = hints::zones(cache, &service);
         Some(Seen { pods, slices: slices_of(cache, key, MANAGER), zones, service })
     }

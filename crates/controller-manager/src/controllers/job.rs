@@ -350,9 +350,6 @@ impl<'a> Turn<'a> {
         if self.deadline() == Some(Duration::ZERO) {
             return failed("DeadlineExceeded", "Job was active longer than specified deadline");
         }
-        if let Some(why) = policy::success(self.spec, &counts.completed) {
-            return Some(("Complete", "SuccessPolicy", why));
-        }
         let (done, broken) = (counts.completed.len(), counts.failed_indexes.len());
         let completions = usize::try_from(self.completions()).unwrap_or(0);
         if self.indexed() && self.spec.backoff_limit_per_index.is_some() {
@@ -364,6 +361,9 @@ impl<'a> Turn<'a> {
             if broken > 0 && done + broken >= completions {
                 return failed("FailedIndexes", "Job has failed indexes");
             }
+        }
+        if let Some(why) = policy::success(self.spec, &counts.completed) {
+            return Some(("Complete", "SuccessPolicy", why));
         }
         let all_succeeded =
             counts.succeeded + i32::try_from(counts.uncounted_succeeded.len()).unwrap_or(0);

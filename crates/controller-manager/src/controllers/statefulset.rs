@@ -12,9 +12,12 @@ use k8s_openapi::api::core::v1::{
     PersistentVolumeClaim, PersistentVolumeClaimVolumeSource, Pod, PodTemplateSpec, Volume,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, OwnerReference};
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::{Value, json};
 
-use crate::pods::{adopters, available_in, claim, is_ended, is_ready, orphans, picks, share};
+use crate::pods::{
+    adopters, available_in, claim, is_controlled, is_ended, is_ready, orphans, picks, share,
+};
 use crate::revisions::{self, HASH, Newest, hash_of};
 
 const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
@@ -31,6 +34,8 @@ pub struct Seen {
     /// The claims of its namespace that its templates select.
     claims: Vec<Arc<PersistentVolumeClaim>>,
     revisions: Vec<Arc<ControllerRevision>>,
+    /// Selected revisions that nobody controls, as a namesake leaves them.
+    strays: Vec<Arc<ControllerRevision>>,
     /// Names of revisions that belong to others.
     taken: BTreeSet<String>,
 }
@@ -85,6 +90,11 @@ impl Controller for StatefulSets {
             own: cache.find::<Pod>("owner", uid),
             orphans,
             claims,
+            strays: others
+                .clone()
+                .filter(|r| !is_controlled(&r.metadata) && picks(selector(&set), r.as_ref()))
+                .cloned()
+                .collect(),
             taken: others.filter_map(|r| r.metadata.name.clone()).collect(),
             revisions,
             set,
@@ -94,7 +104,15 @@ impl Controller for StatefulSets {
     fn reconcile(seen: &Seen, now: Timestamp) -> Plan {
         let set = &*seen.set;
         let Some(spec) = &set.spec else { return Plan::new() };
-        let (plan, own) = claim(Plan::new(), set, selector(set), &seen.own, &seen.orphans);
+        let (plan, _) = claim(Plan::new(), set, selector(set), &[], &seen.strays);
+        if !plan.is_empty() {
+            return plan;
+        }
+        let (plan, own) = claim(plan, set, selector(set), &seen.own, &seen.orphans);
+        // Until they are its own, they would be made a second time.
+        if !plan.is_empty() {
+            return plan;
+        }
         let status = set.status.clone().unwrap_or_default();
         let taken = |name: &str| seen.taken.contains(name);
         let (plan, newest) = if set.metadata.deletion_timestamp.is_some() {
@@ -208,7 +226,14 @@ impl<'a> Turn<'a> {
         let strategy = self.spec.update_strategy.as_ref();
         let rolling = strategy.and_then(|s| s.rolling_update.as_ref());
         let most = rolling.and_then(|r| r.max_unavailable.as_ref());
-        share(most, self.spec.replicas.unwrap_or(1), 1).max(1)
+        match most {
+            // Unlike others, this share is rounded down.
+            Some(IntOrString::String(_)) => {
+                share(most, 100, 0).saturating_mul(self.spec.replicas.unwrap_or(1)) / 100
+            }
+            _ => share(most, 0, 1),
+        }
+        .max(1)
     }
 
     /// The revision from which a new pod of this number is made.
@@ -256,6 +281,13 @@ impl<'a> Turn<'a> {
                     return (plan, false);
                 }
                 continue;
+            }
+            let label = pod.metadata.labels.as_ref().and_then(|labels| labels.get(POD_NAME));
+            if !leaving && label != pod.metadata.name.as_ref() {
+                plan = plan.push(Action::merge(
+                    pod,
+                    json!({"metadata": {"labels": {POD_NAME: pod.metadata.name}}}),
+                ));
             }
             // A claim may have been refused, or deleted, before its pod could use it.
             if !leaving && pod.status.as_ref().and_then(|s| s.phase.as_deref()) == Some("Pending") {
@@ -432,14 +464,10 @@ impl<'a> Turn<'a> {
         };
         let others = claim.metadata.owner_references.iter().flatten();
         let mut owners: Vec<OwnerReference> = others.filter(|o| !ours(o)).cloned().collect();
-        let plain = |mut owner: OwnerReference| {
-            owner.controller = None;
-            owner.block_owner_deletion = None;
-            owner
-        };
         match condemned {
-            Some(pod) if when_scaled => owners.push(plain(controlled_by(pod))),
-            _ if when_deleted => owners.push(plain(controlled_by(self.set))),
+            _ if owners.iter().any(|owner| owner.controller == Some(true)) => {}
+            Some(pod) if when_scaled => owners.push(controlled_by(pod)),
+            _ if when_deleted => owners.push(controlled_by(self.set)),
             _ => {}
         }
         owners

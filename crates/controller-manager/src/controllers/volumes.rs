@@ -233,7 +233,8 @@ fn bind_named(claim: &PersistentVolumeClaim, volume: &Arc<PersistentVolume>) -> 
             );
             pending(claim).push(event(claim, "Warning", "FailedBinding", &message))
         }
-        _ => match mismatch(of_volume, of_claim) {
+        Some(_) => bind(claim, volume, false),
+        None => match mismatch(of_volume, of_claim) {
             Some(why) => {
                 let name = of_claim.volume_name.clone().unwrap_or_default();
                 let message = format!("Cannot bind to requested volume {name:?}: {why}");
@@ -272,11 +273,20 @@ fn bind(claim: &PersistentVolumeClaim, volume: &Arc<PersistentVolume>, ours: boo
         // The status follows when this is seen.
         return plan.push(Action::merge_if_unchanged(claim, change));
     }
-    let status = json!({
+    let mut status = json!({
         "phase": "Bound",
         "accessModes": of_volume.access_modes,
         "capacity": of_volume.capacity,
     });
+    let by = volume.metadata.annotations.as_ref().and_then(|all| annotation(all, PROVISIONED_BY));
+    if claim.status.as_ref().and_then(|status| status.phase.as_deref()) != Some("Bound") {
+        if let Some(class) = &of_volume.volume_attributes_class_name {
+            status["currentVolumeAttributesClassName"] = json!(class);
+        }
+    } else if by != Some(PROVISIONER) {
+        // A volume is larger before its file system is: who grows that says so.
+        return plan;
+    }
     if client::act::merged_is_same(&json!(claim.status), &status) {
         return plan;
     }
@@ -456,6 +466,7 @@ fn released(volume: &PersistentVolume, now: Timestamp) -> Plan {
         }
         // Provisioners of others look after what they made.
         ("Retain", _) | ("Delete", Some(_)) => Plan::new(),
+        ("Delete", None) if volume.spec.as_ref().is_some_and(|s| s.csi.is_some()) => Plan::new(),
         (policy, _) if !failed => {
             let what = if policy == "Recycle" { "recycler" } else { "deleter" };
             let name = volume.metadata.name.as_deref().unwrap_or_default();

@@ -438,12 +438,15 @@ fn dns(pod: &Pod, spec: &PodSpec, node: &NodeFacts) -> Dns {
         for option in own.options.iter().flatten() {
             let Some(name) = &option.name else { continue };
             dns.options.retain(|o| o.split(':').next() != Some(name));
-            dns.options.push(match &option.value {
+            dns.options.push(match option.value.as_ref().filter(|value| !value.is_empty()) {
                 Some(value) => format!("{name}:{value}"),
                 None => name.clone(),
             });
         }
     }
+    // What resolvers read at most.
+    dns.servers.truncate(3);
+    dns.searches.truncate(32);
     dns
 }
 

@@ -53,9 +53,12 @@ pub fn status(
         end_all(&old, &mut init, &mut app);
     }
     let added = ephemeral_containers(spec);
-    let added: Vec<(Role, ContainerStatus)> =
+    let mut added: Vec<(Role, ContainerStatus)> =
         added.iter().map(|c| (Role::Ephemeral, look.container(Role::Ephemeral, c))).collect();
     let conditions = look.conditions(&old, &phase, &init, &app);
+    for part in [&mut app, &mut added] {
+        part.sort_by(|(_, a), (_, b)| a.name.cmp(&b.name));
+    }
     // Nothing was ever said of the containers of a pod that was not taken, nor is it after a restart of ours.
     let told = old.container_statuses.is_some() || old.init_container_statuses.is_some();
     let refused = local.refused || final_phase.is_some() && !told;

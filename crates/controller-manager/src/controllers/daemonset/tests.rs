@@ -42,6 +42,7 @@ impl Cluster {
 
     fn plan(&self) -> Plan {
         let seen = Seen {
+            strays: Vec::new(),
             set: Arc::new(self.set.clone()),
             nodes: self.nodes.clone(),
             own: self.pods.clone(),

@@ -76,7 +76,7 @@ pub(super) fn zones(cache: &Cache, service: &Service) -> BTreeMap<String, i64> {
 /// A node whose weight or zone changes wakes the Services to which that matters.
 pub(super) fn services_of(cache: &Cache, changed: &Changed<'_>) -> Vec<Key> {
     let (old, new) = (changed.old_as::<Node>(), changed.new_as::<Node>());
-    let moved = old.and_then(zone_of) != new.and_then(zone_of);
+    let moved = old.map(zone_of) != new.map(zone_of);
     let weighs = old.and_then(weight) != new.and_then(weight);
     if !moved && !weighs {
         return Vec::new();

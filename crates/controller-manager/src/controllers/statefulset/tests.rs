@@ -37,6 +37,7 @@ fn cluster(replicas: i32, more: Value) -> Cluster {
 impl Cluster {
     fn plan(&self) -> Plan {
         let seen = Seen {
+            strays: Vec::new(),
             set: Arc::new(self.set.clone()),
             own: self.pods.clone(),
             orphans: Vec::new(),

@@ -40,7 +40,7 @@ pub(super) fn claim_key(volume: &PersistentVolume) -> Option<Key> {
     Some(Key::new(part(&reference.namespace), part(&reference.name)))
 }
 
-/// Why a volume is not what the claim asks for; none if it is.
+/// Why a volume is not what the claim asks for; none if it is. One that is reserved may be of any class.
 pub(super) fn mismatch(
     volume: &PersistentVolumeSpec,
     claim: &PersistentVolumeClaimSpec,
@@ -49,8 +49,9 @@ pub(super) fn mismatch(
     let modes = volume.access_modes.as_deref().unwrap_or_default();
     if capacity_bytes(volume) < asked_bytes(claim) {
         Some("requested PV is too small")
-    } else if volume.storage_class_name.clone().unwrap_or_default()
-        != claim.storage_class_name.clone().unwrap_or_default()
+    } else if volume.claim_ref.is_none()
+        && volume.storage_class_name.clone().unwrap_or_default()
+            != claim.storage_class_name.clone().unwrap_or_default()
     {
         Some("storageClassName does not match")
     } else if mode(&volume.volume_mode) != mode(&claim.volume_mode) {

@@ -1,0 +1,139 @@
+let c name: c, image: i
+let pod containers: [{$c}]
+let a metadata: {name: a}
+let try POST pods?dryRun=All {metadata: {name: t}, spec
+let pvcs persistentvolumeclaims
+let claim accessModes: [ReadWriteOnce], resources: {requests: {storage: 2Gi}}
+let resize STRATEGIC pods/a/resize {spec: {containers: [{name: c, resources
+let small containers: [{$c, resources: {requests: {cpu: 100m}}}]
+let used GET resourcequotas/a -> 200 {status: {used
+let over 403 {message: "~exceeded quota: a"}
+let enforce pod-security.kubernetes.io/enforce
+
+## A limit range fills in and bounds containers, pods and claims
+POST limitranges {$a, spec: {limits: [{type: Container, min: {cpu: 100m}, max: {cpu: "1"}, defaultRequest: {cpu: 200m}},
+  {type: Pod, max: {cpu: 1500m}}, {type: PersistentVolumeClaim, max: {storage: 1Gi}}]}}
+soon $try: {$pod}} -> 201 {spec: {containers: [{resources: {requests: {cpu: 200m}, limits: {cpu: "1"}}}]}, status: {qosClass: Burstable}}
+$try: {containers: [{$c, resources: {limits: {cpu: 500m}}}]}} -> 201 {spec: {containers: [{resources: {requests: {cpu: 500m}}}]}}
+$try: {containers: [{$c, resources: {requests: {cpu: 50m}}}]}} -> 403 {message: "~minimum cpu usage per Container"}
+$try: {containers: [{$c, resources: {requests: {cpu: "2"}}}]}} -> 422
+$try: {$pod, initContainers: [{name: d, image: i}]}}
+$try: {$pod, initContainers: [{name: d, image: i, restartPolicy: Always}]}} -> 403 {message: "~maximum cpu usage per Pod"}
+POST $pvcs {$a, spec: {$claim}} -> 403
+
+## A limit range bounds a resize
+POST limitranges {$a, spec: {limits: [{type: Container, max: {cpu: "1"}}]}}
+soon $try: {$pod}} -> 201 {status: {qosClass: Burstable}}
+POST pods {$a, spec: {$pod}}
+$resize: {limits: {cpu: "2"}}}]}} -> 403 {message: "~maximum cpu usage"}
+
+## A pod is resized to no more than its node has
+POST nodes {metadata: {name: $ns}, status: {allocatable: {cpu: "2", memory: 1Gi}}}
+POST pods {$a, spec: {nodeName: $ns, $small}}
+soon $resize: {requests: {cpu: "2"}}}]}} -> 200 {metadata: {generation: 2}}
+$resize: {requests: {cpu: "3"}}}]}} -> 403 {message: "~cpu, requested: 3000, allocatable: 2000"}
+
+## A quota counts what was there before, what is resized, and not what has ended
+POST pods {$a, spec: {$small}}
+POST resourcequotas {$a, spec: {hard: {cpu: 250m, pods: "5", count/pods: "5"}}}
+soon $used: {cpu: 100m, pods: "1"}}}
+$try: {$pod}} -> 403 {message: "~must specify cpu for: c"}
+$try: {$small}}
+$resize: {requests: {cpu: 300m}}}]}} -> $over
+$resize: {requests: {cpu: 200m}}}]}}
+soon $try: {$small}} -> $over
+PATCH pods/a/status {status: {phase: Succeeded}}
+soon $used: {cpu: "0", pods: "0", count/pods: "1"}}}
+DELETE pods/a
+soon $used: {count/pods: "0"}}}
+
+## A quota holds for pods in all of its scopes
+POST resourcequotas {$a, spec: {hard: {cpu: "0"}, scopes: [BestEffort]}} -> 422
+POST resourcequotas {$a, spec: {hard: {pods: "0"}, scopes: [BestEffort, Terminating]}}
+soon $try: {$pod, activeDeadlineSeconds: 9}} -> $over
+$try: {$small, activeDeadlineSeconds: 9}}
+POST pods {$a, spec: {$pod}}
+PATCH pods/a {spec: {activeDeadlineSeconds: 9}} -> $over
+
+## A priority class gives its value at once, and has its own quota
+$try: {$pod, priorityClassName: $ns}} -> 403
+POST priorityclasses {metadata: {name: $ns}, value: 7, preemptionPolicy: Never}
+$try: {$pod, priorityClassName: $ns}} -> 201 {spec: {priority: 7, preemptionPolicy: Never}}
+$try: {$pod, priority: 7}} -> 403
+POST resourcequotas {$a, spec: {hard: {pods: "0"},
+  scopeSelector: {matchExpressions: [{scopeName: PriorityClass, operator: In, values: [$ns]}]}}}
+soon $try: {$pod, priorityClassName: $ns}} -> $over
+$try: {$pod}}
+
+## A quota counts node ports, storage by class, and any kind
+POST resourcequotas {$a, spec: {hard: {services.nodeports: "1", gold.storageclass.storage.k8s.io/requests.storage: 1Gi,
+  count/leases.coordination.k8s.io: "1"}}}
+soon POST $pvcs?dryRun=All {$a, spec: {$claim, storageClassName: gold}} -> $over
+POST $pvcs {$a, spec: {$claim, storageClassName: tin}}
+POST services {$a, spec: {ports: [{name: a, port: 1}, {name: b, port: 2}]}}
+PATCH services/a {spec: {type: NodePort}} -> $over
+PATCH services/a {spec: {type: LoadBalancer, allocateLoadBalancerNodePorts: false}}
+POST leases {$a}
+soon POST leases?dryRun=All {metadata: {name: b}} -> $over
+DELETE leases/a
+soon POST leases {metadata: {name: b}}
+
+## Pod security refuses pods, new images and debuggers, but neither labels nor templates
+POST pods {$a, spec: {$pod, hostPID: true}}
+POST pods {metadata: {name: b}, spec: {$pod}}
+PATCH namespaces/$ns {metadata: {labels: {$enforce: strict}}} -> 422
+PATCH namespaces/$ns {metadata: {labels: {$enforce: baseline}}}
+soon $try: {$pod, hostPID: true}} -> 403 {message: "~host namespaces (hostPID=true)"}
+$try: {containers: [{$c, livenessProbe: {tcpSocket: {host: a, port: 1}}}]}} -> 403
+PATCH pods/a {metadata: {labels: {a: b}}}
+STRATEGIC pods/a {spec: {containers: [{name: c, image: j}]}} -> 403
+PATCH pods/b/ephemeralcontainers {spec: {ephemeralContainers: [{name: e, image: i, securityContext: {privileged: true}}]}} -> 403
+POST podtemplates {$a, template: {spec: {$pod, hostPID: true}}}
+
+## The restricted level asks what its version asked
+let modest runAsNonRoot: true, allowPrivilegeEscalation: false
+PATCH namespaces/$ns {metadata: {labels: {$enforce: restricted}}}
+soon $try: {containers: [{$c, securityContext: {$modest}}]}} -> 403 {message: ["~seccompProfile", "~unrestricted capabilities", "..."]}
+$try: {containers: [{$c, securityContext: {$modest, capabilities: {drop: [ALL]}, seccompProfile: {type: RuntimeDefault}}}]}}
+PATCH namespaces/$ns {metadata: {labels: {$enforce-version: v1.18}}}
+soon $try: {containers: [{$c, securityContext: {$modest}}]}}
+
+## A runtime class adds its overhead and placement at once
+$try: {$pod, runtimeClassName: a}} -> 403
+POST runtimeclasses {$a, handler: h, overhead: {podFixed: {cpu: "1"}}, scheduling: {nodeSelector: {a: b}, tolerations: [{key: k}]}}
+$try: {$pod, runtimeClassName: a}} -> 201 {spec: {overhead: {cpu: "1"}, nodeSelector: {a: b}, tolerations: [{key: k}, "..."]}}
+$try: {$pod, runtimeClassName: a, overhead: {cpu: 1000m}}}
+$try: {$pod, runtimeClassName: a, nodeSelector: {a: c}}} -> 403
+$try: {$pod, overhead: {cpu: "1"}}} -> 403
+
+## Claims and ingresses without a class get the default one
+POST storageclasses {metadata: {name: a, annotations: {storageclass.kubernetes.io/is-default-class: "true"}}, provisioner: a.io/b}
+soon POST $pvcs?dryRun=All {$a, spec: {$claim}} -> 201 {spec: {storageClassName: a}}
+POST $pvcs {$a, spec: {$claim, storageClassName: ""}} -> 201 {spec: {storageClassName: ""}, metadata: {finalizers: ["~pvc-protection"]}}
+POST ingressclasses {metadata: {name: a, annotations: {ingressclass.kubernetes.io/is-default-class: "true"}}, spec: {controller: a.io/b}}
+let spec spec: {defaultBackend: {service: {name: a, port: {number: 1}}}}
+soon POST ingresses?dryRun=All {$a, $spec} -> 201 {spec: {ingressClassName: a}}
+POST ingresses {metadata: {name: a, annotations: {kubernetes.io/ingress.class: b}}, $spec} -> 201 {spec: {ingressClassName: null}}
+
+## A bound claim grows if its class allows, and does not shrink
+POST storageclasses {metadata: {name: $ns}, provisioner: a.io/b}
+POST persistentvolumes {$a, spec: {storageClassName: $ns, accessModes: [ReadWriteOnce], capacity: {storage: 2Gi}, hostPath: {path: /a}}}
+POST $pvcs {$a, spec: {$claim, storageClassName: $ns}}
+soon GET $pvcs/a -> 200 {status: {phase: Bound}}
+let size PATCH $pvcs/a {spec: {resources: {requests: {storage
+$size: 4Gi}}}} -> 403
+PATCH storageclasses/$ns {allowVolumeExpansion: true}
+soon $size: 4Gi}}}}
+$size: 3Gi}}}}
+$size: 1Gi}}}} -> 422
+
+## An account gives its pods pull secrets and, if wanted, a token
+$try: {$pod, serviceAccountName: a}} -> 403
+POST serviceaccounts {$a, automountServiceAccountToken: false, imagePullSecrets: [{name: s}]}
+$try: {$pod, serviceAccount: a}} -> 201 {spec: {serviceAccountName: a, volumes: [], imagePullSecrets: [{name: s}]}}
+$try: {$pod, serviceAccountName: a, automountServiceAccountToken: true}} -> 201 {spec: {volumes: [{name: "~kube-api-access-"}]}}
+
+## An account may limit the secrets that its pods mount
+POST serviceaccounts {metadata: {name: a, annotations: {kubernetes.io/enforce-mountable-secrets: "true"}}, secrets: [{name: s}]}
+$try: {$pod, serviceAccountName: a, volumes: [{name: v, secret: {secretName: s}}]}}
+$try: {$pod, serviceAccountName: a, volumes: [{name: v, secret: {secretName: t}}]}} -> 403

@@ -1,0 +1,90 @@
+let c containers: [{name: c, image: i}]
+let running {status: {phase: Running, conditions: [{type: Ready, status: "True"}]}}
+let x selector: {matchLabels: {app: x}}, template: {metadata: {labels: {app: x, v: a}}, spec: {$c}}
+let next {spec: {template: {metadata: {labels: {v: b}}}}}
+let p {metadata: {name: "=>p"}}
+let q {metadata: {name: "=>q"}}
+let cost controller.kubernetes.io/pod-deletion-cost
+let revision deployment.kubernetes.io/revision
+
+## A ReplicaSet sheds the unready first, then the cheapest
+POST replicasets {metadata: {name: x}, spec: {replicas: 3, $x}}
+soon GET pods -> 200 {items: [$p, $q, {}]}
+PATCH pods/$p {metadata: {annotations: {$cost: "-1"}}}
+PATCH pods/$q {metadata: {annotations: {$cost: "-5"}}}
+PATCH pods/$p/status $running
+PATCH pods/$q/status $running
+soon GET replicasets/x -> 200 {status: {readyReplicas: 2}}
+PATCH replicasets/x/scale {spec: {replicas: 1}}
+soon GET pods -> 200 {items: [{metadata: {name: $p}}]}
+
+## A ReplicationController adopts what it selects and releases what it no longer does
+POST replicationcontrollers {metadata: {name: x}, spec: {template: {metadata: {labels: {app: x}}, spec: {$c}}}}
+POST pods {metadata: {name: a, labels: {app: x}}, spec: {nodeName: n1, $c}}
+soon GET pods -> 200 {items: [{metadata: {name: a, ownerReferences: [{name: x, controller: true}]}}]}
+PATCH pods/a {metadata: {labels: {app: z}}}
+soon GET pods -> 200 {items: [{metadata: {ownerReferences: []}}, {metadata: {generateName: x-}}]}
+
+## Recreate waits for terminating pods, which are counted apart
+POST deployments {metadata: {name: x}, spec: {strategy: {type: Recreate}, $x}}
+soon GET pods -> 200 {items: [$p]}
+POST pods/$p/binding {apiVersion: v1, kind: Binding, metadata: {name: $p}, target: {name: n1}}
+PATCH deployments/x $next
+soon GET deployments/x -> 200 {status: {replicas: null, terminatingReplicas: 1}}
+still GET replicasets -> 200 {items: [{status: {terminatingReplicas: 1}}]}
+DELETE pods/$p?gracePeriodSeconds=0
+soon GET deployments/x -> 200 {status: {updatedReplicas: 1, terminatingReplicas: 0}}
+
+## A paused Deployment scales but does not roll
+POST deployments {metadata: {name: x}, spec: {$x}}
+soon GET pods -> 200 {items: [{}]}
+PATCH deployments/x {spec: {paused: true, replicas: 2}}
+PATCH deployments/x $next
+soon GET deployments/x -> 200 {status: {observedGeneration: 3, replicas: 2, conditions: [{reason: DeploymentPaused}, "..."]}}
+GET replicasets -> 200 {items: [{}]}
+PATCH deployments/x {spec: {paused: false}}
+soon GET deployments/x -> 200 {status: {replicas: 3, updatedReplicas: 1}}
+
+## Scaling in the middle of a roll is shared out in proportion
+POST deployments {metadata: {name: x}, spec: {replicas: 4, strategy: {rollingUpdate: {maxSurge: 2, maxUnavailable: 0}}, $x}}
+soon GET deployments/x -> 200 {status: {replicas: 4}}
+PATCH deployments/x $next
+soon GET deployments/x -> 200 {status: {replicas: 6, updatedReplicas: 2}}
+PATCH deployments/x/scale {spec: {replicas: 10}}
+soon GET deployments/x -> 200 {status: {replicas: 12, updatedReplicas: 4}}
+
+## A missed progress deadline is reported until there is progress
+POST deployments {metadata: {name: x}, spec: {progressDeadlineSeconds: 1, $x}}
+soon GET deployments/x -> 200 {status: {conditions: [{status: "False", reason: ProgressDeadlineExceeded}, "..."]}}
+soon GET pods -> 200 {items: [$p]}
+PATCH pods/$p/status $running
+soon GET deployments/x -> 200 {status: {conditions: [{reason: NewReplicaSetAvailable}, {type: Available, status: "True"}, "..."]}}
+
+## An old template gets its ReplicaSet back under a new number
+POST deployments {metadata: {name: x}, spec: {$x}}
+soon GET replicasets -> 200 {items: [$p]}
+PATCH deployments/x $next
+soon GET replicasets -> 200 {items: [{}, {}]}
+PATCH deployments/x {spec: {$x}}
+soon GET replicasets/$p -> 200 {metadata: {annotations: {$revision: "3", $revision-history: "1"}}}
+
+## History is trimmed while paused too
+POST deployments {metadata: {name: x}, spec: {replicas: 0, $x}}
+soon GET replicasets -> 200 {items: [$p]}
+PATCH deployments/x $next
+soon GET replicasets -> 200 {items: [{}, {}]}
+PATCH deployments/x {spec: {paused: true, revisionHistoryLimit: 0}}
+soon GET replicasets/$p -> 404
+
+## A Deployment made anew takes over what the old one left
+POST deployments {metadata: {name: x}, spec: {$x}}
+soon GET pods -> 200 {items: [$p]}
+DELETE deployments/x?propagationPolicy=Orphan
+soon POST deployments {metadata: {name: x}, spec: {$x}}
+soon GET deployments/x -> 200 {status: {updatedReplicas: 1}}
+GET pods -> 200 {items: [{metadata: {name: $p}}]}
+
+## A long name is cut to leave room for the hash
+let l aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa
+POST deployments {metadata: {name: $l$l$l$l$l}, spec: {$x}}
+soon GET pods -> 200 {items: [{}]}

@@ -1,0 +1,100 @@
+let c containers: [{name: c, image: i}]
+let running {status: {phase: Running, conditions: [{type: Ready, status: "True"}]}}
+# Chapters that fill nodes have a resource each.
+let up status: {allocatable: {cpu: 4, pods: 99, r.io/a: 1, r.io/b: 1}, conditions: [{type: Ready, status: "True"}]}
+let takes containers: [{name: c, image: i, resources: {limits:
+let placed {spec: {nodeName: "=>node"}}
+let x labels: {app: x}
+let zones topologyKey: zone, labelSelector: {matchLabels: {app: x}}
+let spread $c, topologySpreadConstraints: [{maxSkew: 1, whenUnsatisfiable: DoNotSchedule, $zones
+let skewed {status: "~didn't match pod topology spread constraints"}
+POST priorityclasses {metadata: {name: high}, value: 9}
+POST priorityclasses {metadata: {name: polite}, value: 5, preemptionPolicy: Never}
+POST nodes {metadata: {name: n1, labels: {zone: a}}, $up}
+POST nodes {metadata: {name: n2, labels: {zone: b}}, $up}
+POST nodes {metadata: {name: n3, labels: {zone: c}}, spec: {taints: [{key: gpu, effect: NoSchedule}]}, $up}
+soon GET nodes -> 200 "!~not-ready"
+soon POST pods?dryRun=All {metadata: {name: a}, spec: {priorityClassName: polite, $c}}
+
+## A pod that fits nowhere is told why, and what would help
+POST pods {metadata: {name: a}, spec: {$takes {cpu: 5}}}]}}
+let why "~0/3 nodes are available: 1 node(s) had untolerated taint(s), 2 Insufficient cpu."
+soon GET pods/a -> 200 {status: {conditions: [{type: PodScheduled, reason: Unschedulable, message: $why}]}}
+soon GET events -> 200 {items: [{reason: FailedScheduling, message: $why}, "..."]}
+RUN ironclad why pod/a -> 0 ["~is nowhere", "~taint {gpu", "~ask for 1 less cpu", "..."]
+
+## A gated pod waits until its gates are gone
+POST pods {metadata: {name: a}, spec: {$c, schedulingGates: [{name: g}]}}
+still GET pods/a -> 200 {spec: {nodeName: null}, status: {conditions: [{reason: SchedulingGated}]}}
+PATCH pods/a {spec: {schedulingGates: null, nodeSelector: {zone: b}}}
+soon GET pods/a -> 200 {spec: {nodeName: n2}}
+soon RUN ironclad why pod/a -> 0 "~runs on n2"
+
+## `why` names the gate that holds a pod
+POST pods {metadata: {name: a}, spec: {$c, schedulingGates: [{name: a.io/wait}]}}
+RUN ironclad why pod/a -> 0 "~a.io/wait"
+
+## Preemption spares a pod with a budget, and waits for its victim
+let one $takes {r.io/a: 1}}}]
+POST poddisruptionbudgets {metadata: {name: x}, spec: {minAvailable: 1, selector: {matchLabels: {app: x}}}}
+POST pods {metadata: {name: a, $x}, spec: {nodeName: n1, $one}}
+POST pods {metadata: {name: b}, spec: {nodeName: n2, priorityClassName: polite, $one}}
+PATCH pods/a/status $running
+soon GET poddisruptionbudgets/x -> 200 {status: {currentHealthy: 1}}
+POST pods {metadata: {name: c}, spec: {priorityClassName: polite, $one}}
+soon GET pods/c -> 200 {status: "~preemptionPolicy=Never"}
+POST pods {metadata: {name: d}, spec: {priorityClassName: high, $one}}
+soon GET pods/b -> 200 {metadata: {deletionTimestamp: "=>at"}, status: "~PreemptionByScheduler"}
+soon GET pods/d -> 200 {spec: {nodeName: null}, status: {nominatedNodeName: n2}}
+DELETE pods/b?gracePeriodSeconds=0
+soon GET pods/d -> 200 {spec: {nodeName: n2}}
+GET pods/a -> 200 {metadata: {deletionTimestamp: null}}
+
+## A gang is placed whole or not at all
+let gang labels: {pod-group.scheduling.sigs.k8s.io/name: g, pod-group.scheduling.sigs.k8s.io/min-available: "2"}
+let one $takes {r.io/b: 1}}}]
+POST pods {metadata: {name: other}, spec: {nodeName: n1, $one}}
+POST pods {metadata: {name: a, $gang}, spec: {$one}}
+POST pods {metadata: {name: b, $gang}, spec: {$one}}
+still GET pods?fieldSelector=spec.nodeName= -> 200 {items: [{}, {}]}
+DELETE pods/other?gracePeriodSeconds=0
+soon GET pods -> 200 {items: [$placed, $placed]}
+
+## A tainted zone counts for the skew unless taints are honoured; minDomains asks for more zones
+POST pods {metadata: {name: a, $x}, spec: {nodeName: n1, $c}}
+POST pods {metadata: {name: b, $x}, spec: {nodeName: n2, $c}}
+POST pods {metadata: {name: c, $x}, spec: {$spread}]}}
+POST pods {metadata: {name: d, $x}, spec: {$spread, nodeTaintsPolicy: Honor, minDomains: 3}]}}
+POST pods {metadata: {name: e, $x}, spec: {$spread, nodeTaintsPolicy: Honor}]}}
+soon GET pods -> 200 {items: [{}, {}, $skewed, $skewed, $placed]}
+
+## Only selected zones count unless affinity is ignored, and only pods alike in matchLabelKeys
+let spread nodeSelector: {zone: a}, $spread
+POST pods {metadata: {name: a, $x}, spec: {nodeName: n1, $c}}
+POST pods {metadata: {name: b, $x}, spec: {$spread}]}}
+POST pods {metadata: {name: c, $x}, spec: {$spread, nodeAffinityPolicy: Ignore}]}}
+POST pods {metadata: {name: d, labels: {app: x, v: b}}, spec: {$spread, nodeAffinityPolicy: Ignore, matchLabelKeys: [v]}]}}
+soon GET pods -> 200 {items: [{}, $placed, $skewed, $placed]}
+
+## A pod follows the one it wants to be near as soon as that has the label
+POST pods {metadata: {name: a}, spec: {nodeName: n2, $c}}
+POST pods {metadata: {name: b}, spec: {$c, affinity: {podAffinity: {requiredDuringSchedulingIgnoredDuringExecution: [{$zones}]}}}}
+soon GET pods/b -> 200 {status: "~2 node(s) didn't match pod affinity rules"}
+PATCH pods/a {metadata: {$x}}
+soon GET pods/b -> 200 {spec: {nodeName: n2}}
+
+## A pod that has ended frees its host port
+let port nodeSelector: {zone: a}, containers: [{name: c, image: i, ports: [{containerPort: 1, hostPort: 1}]}]
+POST pods {metadata: {name: a}, spec: {nodeName: n1, $port}}
+POST pods {metadata: {name: b}, spec: {$port}}
+soon GET pods/b -> 200 {status: "~1 node(s) didn't have free ports"}
+PATCH pods/a/status {status: {phase: Succeeded}}
+soon GET pods/b -> 200 $placed
+
+## A pod that shrinks takes its old size until the node has shrunk it
+POST pods {metadata: {name: a}, spec: {nodeName: n2, $takes {cpu: 1}}}]}}
+PATCH pods/a/status {status: {containerStatuses: [{name: c, resources: {requests: {cpu: 4}}}]}}
+POST pods {metadata: {name: b}, spec: {nodeSelector: {zone: b}, $takes {cpu: 1}}}]}}
+soon GET pods/b -> 200 {status: "~1 Insufficient cpu"}
+PATCH pods/a/status {status: {containerStatuses: [{name: c, resources: {requests: {cpu: 1}}}]}}
+soon GET pods/b -> 200 $placed

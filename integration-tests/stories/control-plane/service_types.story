@@ -1,0 +1,53 @@
+let a metadata: {name: a}
+let b metadata: {name: b}
+let port ports: [{port: 1}]
+# Ports that are asked for by number are from the low band, which is drawn from last.
+
+## A service gives up its node port and address with the type that needs them
+POST services {$a, spec: {type: NodePort, ports: [{port: 1, nodePort: 30001}]}} -> 201 {spec: {clusterIP: "=>ip"}}
+let rival POST services {$b, spec: {type: NodePort, ports: [{port: 1, nodePort: 30001}]}}
+$rival -> 422 {message: "~already allocated"}
+PATCH services/a {spec: {type: ClusterIP}} -> 200 {spec: {clusterIP: $ip, ports: [{nodePort: null}], externalTrafficPolicy: null}}
+$rival
+GET ipaddresses/$ip -> 200 {spec: {parentRef: {namespace: $ns, name: a}}}
+PATCH services/a {spec: {type: ExternalName, externalName: a.io}} -> 200 {spec: {clusterIP: null, ipFamilies: [], ipFamilyPolicy: null}}
+GET ipaddresses -> 200 '!~"name":"a","namespace":"$ns"'
+PATCH services/a {spec: {type: NodePort, externalName: null}} -> 200 {spec: {clusterIP: "=>ip", ports: [{nodePort: "=>node"}]}}
+
+## An update that leaves out what was allocated keeps it
+let local {$a, spec: {type: LoadBalancer, externalTrafficPolicy: Local, $port}}
+POST services $local -> 201 {spec: {clusterIP: "=>ip", healthCheckNodePort: "=>health", ports: [{nodePort: "=>node"}]}}
+PUT services/a $local -> 200 {spec: {clusterIP: $ip, healthCheckNodePort: $health, ports: [{nodePort: $node}]}}
+PATCH services/a {spec: {clusterIP: None}} -> 422
+PATCH services/a {spec: {healthCheckNodePort: 30009}} -> 422
+POST services {$b, spec: {clusterIP: $ip, $port}} -> 422
+
+## What only a load balancer has goes with that type
+POST services {$a, spec: {type: LoadBalancer, loadBalancerClass: a.io/b, externalTrafficPolicy: Local, healthCheckNodePort: 30002, $port}}
+PATCH services/a/status {status: {loadBalancer: {ingress: [{ip: 192.0.2.1}]}}} -> 200 {status: {loadBalancer: {ingress: [{ipMode: VIP}]}}}
+let rival POST services {$b, spec: {type: NodePort, ports: [{port: 1, nodePort: 30002}]}}
+$rival -> 422
+PATCH services/a {spec: {type: NodePort}} -> 200
+  {status: {loadBalancer: {ingress: []}}, spec: {healthCheckNodePort: null, loadBalancerClass: null, allocateLoadBalancerNodePorts: null}}
+$rival
+
+## A port is taken by no dry run or failure, and is held until the last finalizer goes
+let spec spec: {type: NodePort, ports: [{port: 1, nodePort: 30003}]}
+POST services?dryRun=All {$a, $spec}
+POST services {$a, spec: {type: NodePort, ports: [{name: a, port: 1, nodePort: 30003}, {name: b, port: 2, nodePort: 1}]}} -> 422
+POST services {metadata: {name: a, finalizers: [a.io/b]}, $spec}
+DELETE services/a
+POST services {$b, $spec} -> 422
+PATCH services/a {metadata: {finalizers: null}}
+POST services {$b, $spec}
+DELETE services
+POST services {$a, $spec}
+
+## The protocols of one port share a node port
+POST services {$a, spec: {type: NodePort, ports: [{name: a, port: 1}, {name: b, port: 1, protocol: UDP}]}}
+  -> 201 {spec: {ports: [{nodePort: "=>node"}, {}]}}
+GET services/a -> 200 {spec: {ports: [{}, {nodePort: $node}]}}
+
+## A headless service stays so
+POST services {$a, spec: {clusterIP: None, $port}} -> 201 {spec: {clusterIPs: [None], ipFamilyPolicy: RequireDualStack}}
+PATCH services/a {spec: {type: NodePort}} -> 422

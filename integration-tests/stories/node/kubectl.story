@@ -1,0 +1,45 @@
+let page GET nodes/n1/proxy
+let home /api/v1/namespaces/default
+soon GET serviceaccounts/default
+POST pods {metadata: {name: a, labels: {app: a}}, spec: {terminationGracePeriodSeconds: 0, volumes: [{name: v, emptyDir: {}}],
+  containers: [{name: c, image: "sh:1", args: [-c, "echo hi | tee /v/index.html; httpd -fp 8080 -h /v"], ports: [{containerPort: 8080}],
+  volumeMounts: [{name: v, mountPath: /v}], readinessProbe: {periodSeconds: 1, tcpSocket: {port: 8080}}}]}}
+POST services {metadata: {name: a}, spec: {selector: {app: a}, ports: [{name: web, port: 80, targetPort: 8080}]}}
+RUN kubectl wait --for condition=Ready pod/a
+
+## Top shows what nodes and pods use
+soon RUN kubectl top node -> 0 ["~n1 ", "~Mi ", "..."]
+soon RUN kubectl top pod -A --containers -l app=a -> 0 ["~default ", "~ c ", "~Mi", "..."]
+
+## The node's pages are shown to who may see them
+$page/healthz -> 200 ok
+$page/pods/ -> 200 {kind: PodList, items: [{metadata: {name: a}}, "..."]}
+$page/configz -> 200 {kubeletconfig: {clusterDomain: cluster.local}}
+$page/metrics/probes -> 200 '~probe_type="Readiness",result="successful"'
+soon $page/metrics/resource -> 200 ["~node_cpu_usage_seconds_total", '~pod_memory_working_set_bytes{namespace="default",pod="a"}', "..."]
+soon $page/metrics/cadvisor -> 200 ["~container_cpu_usage_seconds_total{", "~container_network_receive_bytes_total{", "..."]
+soon $page/stats/summary?only_cpu_and_memory=true -> 200 {pods: [{containers: [{name: c, cpu: {}, memory: {}}]}, "..."]}
+GET nodes/n1 -> 200 {status: {daemonEndpoints: {kubeletEndpoint: {Port: "=>port"}}}}
+GET nodes/n1:$port/proxy/metrics -> 200 "~# TYPE"
+$page/none -> 404
+as eve $page/pods -> 403
+
+## The summary tells of disks and traffic
+soon $page/stats/summary -> 200 {node: {fs: {}}, pods: [{cpu: {}, memory: {}, network: {}}, "..."]}
+
+## Pods and Services answer through the API server, and that through kubectl
+GET $home/pods/a/proxy/ -> 200 hi
+GET $home/pods/http:a:8080/proxy/none -> 404
+soon GET $home/services/a:web/proxy/ -> 200 hi
+GET $home/services/a:80/proxy/ -> 200 hi
+GET $home/services/a:81/proxy/ -> 503
+let behind timeout 40 kubectl --kubeconfig $dir/admin.kubeconfig --cache-dir $dir/cache
+let address $(until grep -som1 '127.0.0.1:[0-9]*' $said || ! kill -0 $!; do sleep 0.1; done)
+RUN said=$dir/proxy.out; $behind proxy -p 0 >$said & busybox wget -Y off -qO- $address$home/pods/a/log; kill $! -> 0 hi
+RUN said=$dir/forward.out; $behind port-forward svc/a :web >$said & busybox wget -Y off -qO- $address; kill $! -> 0 hi
+
+## Input and exit codes pass through exec and attach
+let cat -- /sh -c 'tr a-z A-Z; exit 3'
+RUN echo in | kubectl exec -n default -i a $cat -> 3 "~IN"
+RUN export KUBECTL_REMOTE_COMMAND_WEBSOCKETS=false; echo in | kubectl exec -n default -i a $cat -> 3 "~IN"
+RUN echo in | kubectl run b -i --rm --restart Never --image sh:1 --command -- /sh -c 'read l; exit ${#l}' -> 2

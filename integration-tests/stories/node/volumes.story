@@ -1,0 +1,72 @@
+let quick terminationGracePeriodSeconds: 0
+let a metadata: {name: a}
+let sh image: "sh:1"
+let idle $sh, args: [-c, sleep 999]
+let in RUN ironclad exec a -c c -- /sh -c
+let ready {status: {conditions: [{type: Ready, status: "True"}, "..."]}}
+let v {name: v, mountPath: /v}
+let w {name: w, mountPath: /w}
+let x {name: x, mountPath: /x}
+let map POST configmaps {$a, data: {k: one, l: two}, binaryData: {b: /wA=}}
+
+## Files have the modes and paths asked for, cannot be written, and follow their sources unless mounted alone
+$map
+POST configmaps {metadata: {name: b}, data: {gone: soon}}
+POST pods {metadata: {name: a, labels: {p: q, b: c}, annotations: {note: "x\ny"}}, spec: {$quick,
+  containers: [{name: c, $idle, securityContext: {runAsUser: 0}, resources: {requests: {cpu: 10m}, limits: {memory: 64Mi}},
+  volumeMounts: [$v, $w, $x, {name: v, mountPath: /etc/hosts, subPath: k}]}],
+  volumes: [{name: v, configMap: {name: a, defaultMode: 0400}},
+  {name: w, secret: {secretName: a, optional: true, items: [{key: s, path: d/s, mode: 0500}, {key: none, path: none}]}},
+  {name: x, projected: {sources: [{configMap: {name: a, items: [{key: k, path: d/k}]}},
+  {configMap: {name: b, optional: true}}, {downwardAPI: {items: [
+  {path: labels, fieldRef: {fieldPath: metadata.labels}}, {path: notes, fieldRef: {fieldPath: metadata.annotations}},
+  {path: cpu, resourceFieldRef: {containerName: c, resource: requests.cpu}},
+  {path: memory, resourceFieldRef: {containerName: c, resource: limits.memory, divisor: 1Mi}}]}}]}}]}}
+soon GET pods/a -> 200 $ready
+$in 'echo $(stat -Lc %a /v/k /x/d /x/gone; readlink /v/k; xxd -p /v/b; ls /w; stat -fc %T /w /x)'
+  -> 0 400 755 644 ..data/k ff00 tmpfs tmpfs
+$in 'echo $(grep -h . /x/labels /x/cpu /x/memory; grep ^note /x/notes)' -> 0 b="c" p="q" 1 64 note="x\ny"
+$in 'touch /v/n /w/n /x/n /etc/hosts 2>&1 | grep -c Read-only' -> 0 "4"
+DELETE configmaps/b
+PATCH configmaps/a {data: {k: new, l: null}}
+POST secrets {$a, stringData: {s: hush}}
+PATCH pods/a {metadata: {labels: {b: null}}}
+soon $in 'echo $(ls /v; grep -h . /v/k /x/d/k /etc/hosts /w/d/s /x/labels; stat -c %a /w/d/s)' -> 0 b k new new one hush p="q" 500
+soon $in 'ls /x' -> 0 "!~gone"
+
+## The pod's group owns its volumes, but not the node's paths
+POST secrets {$a, stringData: {s: hush}}
+POST pods {$a, spec: {$quick, securityContext: {runAsUser: 7, fsGroup: 9},
+  containers: [{name: c, $idle, volumeMounts: [$v, $w, $x, {name: w, mountPath: /sub, subPath: p/q}, {name: f, mountPath: /f}]}],
+  volumes: [{name: v, secret: {secretName: a, defaultMode: 0400}}, {name: w, emptyDir: {}},
+  {name: x, hostPath: {path: $dir/made/deep, type: DirectoryOrCreate}}, {name: f, hostPath: {path: $dir/file, type: FileOrCreate}}]}}
+soon GET pods/a -> 200 $ready
+$in 'touch /sub/f; echo $(stat -Lc %a:%u:%g /v/s /w /sub /w/p/q/f /x /f /var/run/secrets/*/*/token)'
+  -> 0 440:0:9 2777:0:9 2777:0:9 644:7:9 755:0:0 644:0:0 640:7:9
+
+## A pod waits for a key and for a path of the right type; volumes may lie in each other
+$map
+POST pods {$a, spec: {$quick, containers: [{name: c, $idle, volumeMounts: [{name: x, mountPath: /v/in}, $v, $w]}],
+  volumes: [{name: v, configMap: {name: a, items: [{key: late, path: k}]}}, {name: x, emptyDir: {medium: Memory, sizeLimit: 1Mi}},
+  {name: w, hostPath: {path: /dev/null, type: CharDevice}}]}}
+POST pods {metadata: {name: b}, spec: {$quick, containers: [{name: c, $idle, volumeMounts: [$v]}],
+  volumes: [{name: v, hostPath: {path: $dir, type: File}}]}}
+soon GET events -> 200 {items: [{reason: FailedMount, message: "~non-existent config key: late"}, {message: "~$dir is not a file"}, "..."]}
+soon GET pods/a -> 200 {status: {phase: Pending, containerStatuses: [{state: {waiting: {reason: ContainerCreating}}}]}}
+PATCH configmaps/a {data: {late: here}}
+soon $in 'cat /v/k; df -k /v/in; touch /v/in/f' -> 0 ["~here", "~ 1024 ", "..."]
+
+## A volume that no container mounts holds nothing up
+POST pods {$a, spec: {$quick, containers: [{name: c, $idle}], volumes: [{name: v, secret: {secretName: none}}]}}
+soon GET pods/a -> 200 $ready
+
+## A subpath stays within its volume, and one made of variables can be put right
+POST pods {metadata: {name: a, annotations: {p: /abs}}, spec: {$quick, volumes: [{name: v, emptyDir: {}}],
+  initContainers: [{name: i, $sh, args: [-c, "cd /v; ln -s /etc out; mkdir d; echo hi >d/f; ln -s d link"], volumeMounts: [$v]}],
+  containers: [{name: c, $idle, env: [{name: P, valueFrom: {fieldRef: {fieldPath: "metadata.annotations['p']"}}}],
+  volumeMounts: [{name: v, mountPath: /v, subPathExpr: $(P)}]},
+  {name: d, $idle, volumeMounts: [{name: v, mountPath: /v, subPath: out}]}]}}
+let held {state: {waiting: {reason: CreateContainerConfigError}}}
+soon GET pods/a -> 200 {status: {containerStatuses: [$held, $held]}}
+PATCH pods/a {metadata: {annotations: {p: link}}}
+soon $in 'cat /v/f' -> 0 hi
