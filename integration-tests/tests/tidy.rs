@@ -12,7 +12,7 @@ const CRATES: &[(&str, f64, &[&str])] = &[
     // Defaults, validation and table columns of every kind are data of this crate; planned were 6. Rules of what is
     // written to a status, of schemas in definitions, of addresses and of devices came last, and expressions (CEL) of devices and policies are evaluated here.
     // Parts of objects are copied as text, for those who watch.
-    ("api", 28.4, &[]),
+    ("api", 28.55, &[]),
     ("wire", 0.1, &[]),
     // Planned was 1: machines that join know the cluster by a fingerprint.
     ("auth", 1.15, &[]),
@@ -33,13 +33,13 @@ const CRATES: &[(&str, f64, &[&str])] = &[
     ("scheduler", 7.5, &["api", "client", "daemon", "wire"]),
     // wire: the garbage collector watches kinds that have no type here. Planned were 8: autoscaling, volumes and
     // certificates came with upstream's whole list.
-    ("controller-manager", 11.9, &["api", "client", "daemon", "auth", "wire"]),
+    ("controller-manager", 12.1, &["api", "client", "daemon", "auth", "wire"]),
     // Planned were 7: volumes, both cgroup interfaces and statistics; what a node takes, resizes and evicts, images as
     // volumes, static pods, storage drivers, the kubelet's pages, drivers of devices, processors of containers' own; volumes that
     // grow or are devices, huge pages, images that people see to, NFS, swap and mounts below read-only volumes,
     // what a killed containerd has lost, users of a pod's own, memory and devices of certain NUMA nodes,
     // what a node keeps for itself, certificates that pods trust.
-    ("node-agent", 18.7, &["api", "client", "daemon", "auth", "wire"]),
+    ("node-agent", 18.8, &["api", "client", "daemon", "auth", "wire"]),
     // Planned were 2.5, then 3.5 with policies and routes; three modes, balancers' addresses of both families, IPv6 beside or without IPv4,
     // host ports.
     ("proxy", 5.75, &["api", "client", "daemon"]),

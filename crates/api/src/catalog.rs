@@ -194,6 +194,8 @@ pub struct Resource {
 /// defaults of today.
 #[derive(Clone, Debug)]
 pub struct Form {
+    /// The revision of the definition: what was stored before may have fields that it no longer knows.
+    pub since: i64,
     /// Names the state of the definition and the version.
     pub id: String,
     /// The webhook that converts between versions (`spec.conversion.webhook`); `Null` where they differ in name only.

@@ -6,6 +6,9 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+
 use crate::catalog::{
     ALL_VERBS, Form, Generation, NameRule, Resource, ScalePaths, SelectableField, Subresource,
 };
@@ -56,15 +59,16 @@ pub fn stored(crd: &Value) -> Option<Resource> {
     Some(Resource { form: form(crd, version), ..row })
 }
 
-/// How objects are shown in a version; `None` where there is but one, without defaults.
+/// How objects are shown in a version; `None` where there is but one, without defaults and never changed.
 fn form(crd: &Value, version: &Value) -> Option<Arc<Form>> {
-    let plain = !fills(&version["schema"]["openAPIV3Schema"]);
+    let generation = crate::meta::generation(crd);
+    let plain = generation <= 1 && !fills(&version["schema"]["openAPIV3Schema"]);
     if crd["spec"]["versions"].items().len() == 1 && plain {
         return None;
     }
-    let generation = crate::meta::generation(crd);
+    let since = crate::meta::resource_version(crd).parse().unwrap_or(0);
     let id = format!("{}/{generation}/{}", crate::meta::uid(crd), version["name"].text());
-    Some(Arc::new(Form { id, webhook: crd["spec"]["conversion"]["webhook"].clone() }))
+    Some(Arc::new(Form { since, id, webhook: crd["spec"]["conversion"]["webhook"].clone() }))
 }
 
 /// Whether a schema has defaults anywhere.
@@ -252,7 +256,7 @@ fn object_type(name: &str, s: &Value, depth: usize) -> Type {
         name: owned(name),
         fields: Fields::of(fields),
         preserve_unknown: s["x-kubernetes-preserve-unknown-fields"].as_bool() == Some(true),
-        embedded: s["x-kubernetes-embedded-resource"].as_bool() == Some(true),
+        embedded: is_embedded(s),
         atomic: s["x-kubernetes-map-type"].text() == "atomic",
         gvk: None,
         custom: true,
@@ -328,13 +332,35 @@ pub fn validate(resource: &Resource, object: &Value, old: Option<&Value>, errs: 
         }
     }
     check_logic("", s, object, errs, 0);
-    if errs.is_empty() {
+    check_counts(resource, (object, old), errs);
+    // Expressions rely on types, sizes and what is required, but on nothing else.
+    if errs
+        .iter()
+        .all(|e| matches!(e.reason, FieldReason::Invalid(..) | FieldReason::Duplicate(..)))
+    {
         expressions::check("", s, (object, old), errs);
     } else if expressions::any(s) {
         let text = "some validation rules were not checked because the object was invalid; correct the existing errors to \
                     complete validation";
         errs.invalid(NOWHERE, Value::Null, text);
     }
+}
+
+/// The fields behind `scale` hold what a `Scale` can.
+fn check_counts(resource: &Resource, (object, old): Change<'_>, errs: &mut FieldErrors) {
+    let Some(scale) = &resource.scale else { return };
+    for field in [&scale.spec_replicas, &scale.status_replicas] {
+        let path: Vec<&str> = field.split('.').skip(1).collect();
+        let Some(v) = object.at(&path).filter(|v| !v.is_null()) else { continue };
+        let fits = v.as_int().is_some_and(|n| (0..=i64::from(i32::MAX)).contains(&n));
+        if !fits && old.and_then(|old| old.at(&path)) != Some(v) {
+            errs.invalid(field, v.clone(), "should be a non-negative integer");
+        }
+    }
+}
+
+fn is_embedded(s: &Value) -> bool {
+    s["x-kubernetes-embedded-resource"].as_bool() == Some(true)
 }
 
 fn type_of(v: &Value) -> &'static str {
@@ -440,6 +466,12 @@ fn check_string(path: &str, s: &Value, text: &str, errs: &mut FieldErrors) {
     }
     let fits = match s["format"].text() {
         "date-time" => crate::time::parse(text).is_some(),
+        "date" => crate::time::parse(&format!("{text}T00:00:00Z")).is_some(),
+        "byte" => STANDARD.decode(text).is_ok(),
+        "cidr" => text.split_once('/').is_some_and(|(ip, bits)| {
+            let most = if ip.contains(':') { 128 } else { 32 };
+            ip.parse::<std::net::IpAddr>().is_ok() && bits.parse::<u8>().is_ok_and(|n| n <= most)
+        }),
         "ipv4" => text.parse::<std::net::Ipv4Addr>().is_ok(),
         "ipv6" => text.parse::<std::net::Ipv6Addr>().is_ok(),
         "uuid" => text.len() == 36 && text.bytes().all(|b| b.is_ascii_hexdigit() || b == b'-'),
@@ -481,7 +513,7 @@ fn check_number(path: &str, s: &Value, v: &Value, errs: &mut FieldErrors) {
     }
     if let Some(of) = s["multipleOf"].as_float()
         && of != 0.0
-        && (n / of).fract() != 0.0
+        && (n / of - (n / of).round()).abs() > (n / of).abs() * 2.0 * f64::EPSILON
     {
         let bound = &s["multipleOf"];
         errs.invalid(path, v.clone(), format!("{path} in body should be a multiple of {bound}"));
@@ -535,6 +567,11 @@ fn check_object(path: &str, s: &Value, (v, old): Change<'_>, errs: &mut FieldErr
     for r in s["required"].items() {
         if v.get(r.text()).is_none() {
             errs.required(below(path, r.text()), "");
+        }
+    }
+    if is_embedded(s) {
+        for key in ["apiVersion", "kind"].into_iter().filter(|key| v[*key].text().is_empty()) {
+            errs.required(below(path, key), "must not be empty");
         }
     }
     let n = i64::try_from(v.members().count()).unwrap_or(i64::MAX);

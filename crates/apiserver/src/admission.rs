@@ -157,6 +157,7 @@ pub(crate) async fn validate(review: &mut Review<'_>) -> Result<(), ApiError> {
     certificates::validate(review)?;
     devices::validate(review)?;
     rbac::validate(review)?;
+    policies::author_reads_params(review).await?;
     policies::validate(review).await?;
     webhooks::validate(review).await
 }

@@ -1,6 +1,7 @@
 //! What the controllers keep of pods and nodes: what they read. There are many of both, and most of each is for others.
 
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 /// The parts of a node that are read. Not its images and versions.
 pub(crate) const NODE: [&str; 7] = [
@@ -65,6 +66,22 @@ pub(crate) fn trim(pod: &mut Pod) {
     pod.spec.iter_mut().for_each(|spec| spec.containers.shrink_to_fit());
     let statuses = pod.status.iter_mut().flat_map(|status| &mut status.container_statuses);
     statuses.for_each(Vec::shrink_to_fit);
+}
+
+/// A storage class that is named the old way goes before the field, and is kept in its place.
+fn classify(meta: &ObjectMeta, class: &mut Option<String>) {
+    let annotations = meta.annotations.as_ref();
+    if let Some(name) = annotations.and_then(|a| a.get("volume.beta.kubernetes.io/storage-class")) {
+        *class = Some(name.clone());
+    }
+}
+
+pub(crate) fn claim(claim: &mut PersistentVolumeClaim) {
+    classify(&claim.metadata, &mut claim.spec.get_or_insert_default().storage_class_name);
+}
+
+pub(crate) fn volume(volume: &mut PersistentVolume) {
+    classify(&volume.metadata, &mut volume.spec.get_or_insert_default().storage_class_name);
 }
 
 #[cfg(test)]

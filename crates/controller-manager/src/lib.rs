@@ -277,8 +277,12 @@ pub fn kinds(client: &Client) -> CacheBuilder {
                 .index("range", range_of)
                 .index("troubled", troubled),
         )
-        .kind::<PersistentVolumeClaim>(Select::all().index("namespace", namespace_of))
-        .kind::<PersistentVolume>(Select::all().index("claim", controllers::volumes::claim_of))
+        .kind::<PersistentVolumeClaim>(
+            Select::all().trim(kept::claim).index("namespace", namespace_of),
+        )
+        .kind::<PersistentVolume>(
+            Select::all().trim(kept::volume).index("claim", controllers::volumes::claim_of),
+        )
         .kind::<ServiceCIDR>(Select::all())
         .kind::<IPAddress>(Select::all())
         .kind::<StorageClass>(Select::all())

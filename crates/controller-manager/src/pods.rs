@@ -171,6 +171,18 @@ pub fn claim<T: Object, O: Object>(
     (plan, kept)
 }
 
+/// The `generateName` of an owner's pods: with a dash, unless the name is as long as names may be.
+pub(crate) fn prefix(owner: &str) -> String {
+    format!("{owner}-").chars().take(253).collect()
+}
+
+/// What is made from a template gets only this of its metadata, which may have been pasted from a live object.
+#[must_use]
+pub fn inherited(template: Option<ObjectMeta>) -> ObjectMeta {
+    let ObjectMeta { labels, annotations, finalizers, .. } = template.unwrap_or_default();
+    ObjectMeta { annotations, finalizers, labels, ..ObjectMeta::default() }
+}
+
 /// Whether an object has a controller.
 pub fn is_controlled(meta: &ObjectMeta) -> bool {
     meta.owner_references.iter().flatten().any(|owner| owner.controller == Some(true))

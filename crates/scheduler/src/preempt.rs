@@ -61,7 +61,9 @@ pub(crate) fn preempt(cycle: &Cycle<'_>, sifted: &Sifted) -> (Vec<Preemption>, O
     if !ask.may_preempt {
         return (Vec::new(), Some("not eligible due to preemptionPolicy=Never".into()));
     }
-    if waits_for_victims(ask, snapshot) {
+    let nominated = snapshot.number(&ask.nominated);
+    let closed = sifted.refused.iter().any(|(id, r)| Some(*id) == nominated && !r.resolvable);
+    if !closed && waits_for_victims(ask, snapshot) {
         let why = "not eligible due to a terminating pod on the nominated node";
         return (Vec::new(), Some(why.into()));
     }

@@ -16,6 +16,8 @@ use k8s_openapi::api::storage::v1::{CSIDriver, CSIStorageCapacity, StorageClass}
 use crate::ask::{Ask, selector, selects};
 
 const BOUND: &str = "pv.kubernetes.io/bind-completed";
+/// The old way to name a class, which goes before the field.
+const CLASS: &str = "volume.beta.kubernetes.io/storage-class";
 /// The annotation by which a claim learns of its consumer's node.
 pub const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 /// The access mode of a claim that is one pod's at a time.
@@ -36,6 +38,8 @@ struct Claim {
     owner: Option<String>,
     /// The volume it is bound to, empty before.
     volume: String,
+    /// It names its volume, so that there is nothing to choose.
+    named: bool,
     /// The node that was chosen for it, or empty.
     selected: String,
     class: String,
@@ -52,6 +56,8 @@ struct Volume {
     name: String,
     version: String,
     claim: Option<Key>,
+    /// Tells that claim from a later one of its name.
+    claim_uid: Option<String>,
     free: bool,
     class: String,
     bytes: i64,
@@ -161,9 +167,10 @@ impl Storage {
                 .flatten()
                 .find(|o| o.controller == Some(true))
                 .map(|o| o.uid.clone()),
+            named: spec.volume_name.as_ref().is_some_and(|name| !name.is_empty()),
             volume: spec.volume_name.filter(|_| bound).unwrap_or_default(),
             selected: noted(SELECTED_NODE).unwrap_or_default(),
-            class: spec.storage_class_name.unwrap_or_default(),
+            class: noted(CLASS).or(spec.storage_class_name).unwrap_or_default(),
             bytes: bytes(spec.resources.as_ref().and_then(|r| r.requests.as_ref())),
             access: spec.access_modes.unwrap_or_default(),
             mode: filesystem(spec.volume_mode),
@@ -184,6 +191,7 @@ impl Storage {
             Key::new(r.namespace.clone().unwrap_or_default(), r.name.clone().unwrap_or_default())
         });
         let phase = volume.status.as_ref().and_then(|s| s.phase.as_deref());
+        let noted = volume.metadata.annotations.as_ref().and_then(|a| a.get(CLASS).cloned());
         let read = Volume {
             name: name.to_owned(),
             version: volume.metadata.resource_version.clone().unwrap_or_default(),
@@ -191,7 +199,8 @@ impl Storage {
                 && phase == Some("Available")
                 && volume.metadata.deletion_timestamp.is_none(),
             claim,
-            class: spec.storage_class_name.unwrap_or_default(),
+            claim_uid: spec.claim_ref.and_then(|r| r.uid).filter(|uid| !uid.is_empty()),
+            class: noted.or(spec.storage_class_name).unwrap_or_default(),
             bytes: bytes(spec.capacity.as_ref()),
             access: spec.access_modes.unwrap_or_default(),
             mode: filesystem(spec.volume_mode),
@@ -271,7 +280,10 @@ impl Storage {
                         demand.blocked = Some(format!("persistentvolume {volume:?} not found"));
                     }
                 },
-                Some(claim) if self.classes.get(&claim.class).is_some_and(|class| class.waits) => {
+                Some(claim)
+                    if !claim.named
+                        && self.classes.get(&claim.class).is_some_and(|class| class.waits) =>
+                {
                     demand.open.push(claim);
                 }
                 Some(_) => {
@@ -342,6 +354,7 @@ impl Storage {
     fn fitting(&self, claim: &Claim, node: &Node, taken: &[&str]) -> Option<&Volume> {
         let fits = |volume: &&Volume| {
             (volume.free || volume.claim.as_ref() == Some(&claim.key))
+                && volume.claim_uid.as_ref().is_none_or(|uid| *uid == claim.uid)
                 && !taken.contains(&volume.name.as_str())
                 && volume.class == claim.class
                 && volume.bytes >= claim.bytes

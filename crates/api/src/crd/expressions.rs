@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use super::{Change, NOWHERE, below, type_of};
+use super::{Change, NOWHERE, below, is_embedded, type_of};
 use crate::cel::{self, Type, Val};
 use crate::error::{FieldErrors, FieldReason};
 use crate::object::Value;
@@ -26,6 +26,7 @@ pub(crate) fn escaped(name: &str) -> String {
 /// A value as an expression sees it: fields by their escaped names, and none that the schema does not know.
 fn seen(s: &Value, v: &Value) -> Val {
     match v.opened() {
+        Value::Object(_) if is_embedded(s) => whole(s, v),
         Value::Object(map) => {
             let (known, rest) = (&s["properties"], &s["additionalProperties"]);
             let entries = map.iter().filter_map(|(key, child)| match known.get(key) {
@@ -63,7 +64,10 @@ fn whole(s: &Value, v: &Value) -> Val {
         let name = v["metadata"].get(key)?;
         Some(((*key).to_owned(), Val::from(name)))
     });
-    let metadata = ("metadata".to_owned(), Val::map(names.collect::<Vec<_>>(), false));
+    // The schema of an embedded object may know more.
+    let more = s["properties"]["metadata"]["properties"].members();
+    let more = more.filter_map(|(key, p)| Some((key.to_owned(), seen(p, v["metadata"].get(key)?))));
+    let metadata = ("metadata".to_owned(), Val::map(names.chain(more), false));
     let kind = ["apiVersion", "kind"].map(|key| (key.to_owned(), Val::from(&v[key])));
     Val::map(with_words(s, known.chain(kind).chain([metadata]).collect()), false)
 }
@@ -77,7 +81,8 @@ pub(super) fn any(s: &Value) -> bool {
 
 /// Holds a value, and all below it, against the rules of its schema.
 pub(super) fn check(path: &str, s: &Value, (v, old): Change<'_>, errs: &mut FieldErrors) {
-    if v.is_null() || old == Some(v) {
+    let unchanged = old == Some(v);
+    if v.is_null() || (unchanged && !any(s)) {
         return;
     }
     for rule in s[RULES].items() {
@@ -86,12 +91,18 @@ pub(super) fn check(path: &str, s: &Value, (v, old): Change<'_>, errs: &mut Fiel
     match v.opened() {
         Value::Object(map) => {
             for (key, child) in map.iter() {
-                let of = s["properties"].get(key).unwrap_or(&s["additionalProperties"]);
-                check(&below(path, key), of, (child, old.and_then(|old| old.get(key))), errs);
+                let (at, of) = match s["properties"].get(key) {
+                    Some(property) => (below(path, key), property),
+                    None => (format!("{path}[{key}]"), &s["additionalProperties"]),
+                };
+                check(&at, of, (child, old.and_then(|old| old.get(key))), errs);
             }
         }
         Value::Array(items) => {
             let keys = s["x-kubernetes-list-map-keys"].items();
+            if unchanged && keys.is_empty() {
+                return;
+            }
             for (i, item) in items.iter().enumerate() {
                 let same = |old: &&Value| keys.iter().all(|k| old[k.text()] == item[k.text()]);
                 let was = old.filter(|_| !keys.is_empty());
@@ -110,6 +121,10 @@ fn apply(path: &str, s: &Value, rule: &Value, (v, old): Change<'_>, errs: &mut F
     let Ok(program) = read.as_ref() else { return };
     let optional = rule["optionalOldSelf"].as_bool() == Some(true);
     if old.is_none() && !optional && program.names("oldSelf") {
+        return;
+    }
+    // What was there may stay, unless the rule is about change.
+    if old == Some(v) && !program.names("oldSelf") {
         return;
     }
     let view = if path.is_empty() { whole } else { seen };

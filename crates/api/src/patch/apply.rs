@@ -85,7 +85,9 @@ impl Owner {
         if !self.subresource.is_empty() {
             e.insert("subresource", self.subresource);
         }
-        e.insert("time", self.time);
+        if !self.time.is_empty() {
+            e.insert("time", self.time);
+        }
         Value::Object(e)
     }
 }

@@ -397,7 +397,8 @@ pub(super) fn prune(kind: Kind<'_>, v: &mut Value, last: &Set, keep: &Set) {
                 let Some(e) = element(rule, item, i) else { return true };
                 let Some(last) = last.below.get(&e) else { return true };
                 let keep = keep.below.get(&e).unwrap_or(&none);
-                if keep.is_empty() {
+                // Who owns only some of its fields does not hold an item.
+                if keep.is_empty() || (last.here && !keep.here) {
                     return false;
                 }
                 prune(kind_of(item), i, last, keep);

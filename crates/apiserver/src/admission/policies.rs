@@ -13,6 +13,7 @@ use api::selector::LabelSelector;
 
 use super::Review;
 use super::scene::{Scene, exempt, kind_of, meant, place, seen};
+use crate::layers::rbac::Attributes;
 use crate::registry::Api;
 
 /// A policy that a binding brings into force for a write.
@@ -139,7 +140,9 @@ fn said(rule: &Value, expression: &str, scene: &Scene) -> String {
         text => scene.run(text).ok(),
     };
     match (made, rule["message"].text()) {
-        (Some(api::cel::Val::Text(text)), _) if !text.trim().is_empty() => text.to_string(),
+        (Some(api::cel::Val::Text(text)), _) if text.trim().lines().count() == 1 => {
+            text.to_string()
+        }
         (_, "") => format!("failed expression: {}", expression.trim()),
         (_, message) => message.trim().to_owned(),
     }
@@ -213,7 +216,11 @@ async fn params(
     let resource = param_resource(review.api, kind)?;
     let namespace = match reference["namespace"].text() {
         "" if resource.namespaced => review.request.namespace.as_str(),
-        given => given,
+        given if resource.namespaced || given.is_empty() => given,
+        _ => {
+            let why = "paramRef.namespace must not be provided for a cluster-scoped `paramKind`";
+            return Err(format!("failed to configure binding: {why}"));
+        }
     };
     let mut found = Vec::new();
     let name = reference["name"].text();
@@ -235,6 +242,44 @@ async fn params(
         ),
         _ => Ok(found),
     }
+}
+
+/// A policy can tell what its parameters hold: who names them in it or in a binding must be allowed to read them.
+///
+/// # Errors
+/// 422 for one who is not.
+pub(super) async fn author_reads_params(review: &Review<'_>) -> Result<(), ApiError> {
+    let (row, spec) = (review.resource, &review.object["spec"]);
+    if row.group != "admissionregistration.k8s.io" {
+        return Ok(());
+    }
+    let binds = row.plural.strip_suffix("policybindings");
+    let field = if binds.is_some() { "paramRef" } else { "paramKind" };
+    let kept = |key: &str| review.old.is_some_and(|old| old["spec"][key] == spec[key]);
+    if spec[field].is_null() || (kept(field) && kept("policyName")) {
+        return Ok(());
+    }
+    let kind = if let Some(stem) = binds {
+        review.api.catch_up().await?;
+        let policies = review.api.cache.shelf(&format!("{stem}policies"));
+        let policy = policies.get(spec["policyName"].text());
+        policy.map(|entry| entry.tree()["spec"]["paramKind"].clone()).unwrap_or_default()
+    } else {
+        spec[field].clone()
+    };
+    // What is not known yet may become anything.
+    let of = param_resource(review.api, &kind).ok();
+    let (group, resource) = of.as_ref().map_or(("*", "*"), |of| (&*of.group, &*of.plural));
+    let [namespace, name] = ["namespace", "name"].map(|key| spec["paramRef"][key].text());
+    let verb = if spec["paramRef"].has("selector") { "list" } else { "get" };
+    let ask = Attributes { verb, group, resource, namespace, name, ..Attributes::default() };
+    if review.api.authorizer.allows(&review.request.user, &ask) {
+        return Ok(());
+    }
+    let mut errors = api::error::FieldErrors::new();
+    let why = format!("the user must have {verb:?} permission on what {field} refers to");
+    errors.forbidden(format!("spec.{field}"), why);
+    Err(ApiError::invalid(&row.group, &row.kind, api::meta::name(review.object), errors))
 }
 
 fn param_resource(api: &Api, kind: &Value) -> Result<Arc<Resource>, String> {

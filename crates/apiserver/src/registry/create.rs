@@ -126,7 +126,7 @@ impl Api {
         track: &Track<'_>,
     ) -> Result<Value, ApiError> {
         let resource = &request.resource;
-        if !api::meta::resource_version(&object).is_empty() {
+        if !matches!(api::meta::resource_version(&object), "" | "0") {
             return Err(ApiError::Unexpected(
                 "resourceVersion should not be set on objects to be created".into(),
             ));

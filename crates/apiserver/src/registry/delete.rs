@@ -200,7 +200,7 @@ fn decide(
     let held = api::meta::finalizers(&object).next().is_some() || hooks::holds(resource, &object);
     if deleting {
         let left = object.int_at(&["metadata", "deletionGracePeriodSeconds"]).unwrap_or(0);
-        if grace_s < left {
+        if grace_s < left && (options.grace_s.is_some() || grace_s == 0) {
             let began = api::meta::deletion_timestamp(&object).and_then(api::time::parse);
             mark(&mut object, began.unwrap_or(now), left, grace_s);
         }

@@ -46,8 +46,14 @@ pub(crate) async fn shown(
     let version = resource.api_version();
     let converted = convert(cache, resource, form, &version, stored.clone()).await?;
     for ((at, stored), mut object) in left.into_iter().zip(stored).zip(converted) {
-        api::defaults::apply(&mut object, resource);
         let entry = &mut entries[at];
+        // Not what is newer: a watch outlives the schema that it began with.
+        if entry.revision < form.since
+            && let Ok(known) = api::codec::conform(object.clone(), &resource.schema)
+        {
+            object = known.value;
+        }
+        api::defaults::apply(&mut object, resource);
         let other = (object != stored).then(|| Entry::other(&object, entry.revision));
         entry.keep_form(&form.id, other.clone());
         if let Some(other) = other {

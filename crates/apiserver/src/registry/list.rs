@@ -181,6 +181,14 @@ impl Continue {
     }
 }
 
+/// Whether a list is of just the version it names. A page is, unless it says otherwise.
+fn is_exact(options: &ListOptions) -> bool {
+    match options.version_match.as_str() {
+        "" => options.limit > 0 && !matches!(options.version.as_str(), "" | "0"),
+        matching => matching == "Exact",
+    }
+}
+
 /// Refuses combinations of version, match and token that make no sense.
 pub(crate) fn check(options: &ListOptions) -> Result<(), ApiError> {
     let mut errors = FieldErrors::new();
@@ -249,7 +257,7 @@ impl Api {
             "" => None,
             token => Some(Continue::read(token)?),
         };
-        let exact = options.version_match == "Exact";
+        let exact = is_exact(options);
         let revision = match &token {
             Some(token) if token.revision > 0 => token.revision,
             _ if exact => parse_version(&options.version)?,

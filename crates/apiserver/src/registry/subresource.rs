@@ -138,6 +138,10 @@ impl Api {
                     request.name
                 )));
             }
+            if !old["spec"]["schedulingGates"].is_empty() {
+                let name = &request.name;
+                return Err(conflict(format!("pod {name} has non-empty .spec.schedulingGates")));
+            }
             let mut object = old.clone();
             object.make_object().entry("spec").set_checked("nodeName", node);
             for list in ["annotations", "labels"] {
@@ -278,14 +282,19 @@ impl ScaleChange {
             errors.invalid("spec.replicas", replicas, "must be greater than or equal to 0");
             return Err(ApiError::invalid("autoscaling", "Scale", &request.name, errors));
         }
-        let path = dotted(&paths.spec_replicas);
-        if let Self::Patch(PatchType::Apply, _, force) = self {
-            let object = apply_scale(old, &path, replicas, &request.resource, writer, *force)?;
-            return Ok(Change::to(object));
+        let uid = api::meta::uid(&scale);
+        if !uid.is_empty() && uid != api::meta::uid(old) {
+            return Err(super::update::uid_conflict(request, uid, api::meta::uid(old)));
         }
+        let path = dotted(&paths.spec_replicas);
+        let mut object = if let Self::Patch(PatchType::Apply, _, force) = self {
+            apply_scale(old, &path, replicas, &request.resource, writer, *force)?
+        } else {
+            let mut object = old.clone();
+            object.set_at(&path, replicas.unwrap_or(0));
+            object
+        };
         let version = api::meta::resource_version(&scale).to_owned();
-        let mut object = old.clone();
-        object.set_at(&path, replicas.unwrap_or(0));
         let pinned = !version.is_empty() && version != api::meta::resource_version(old);
         if pinned {
             api::meta::set(&mut object, "resourceVersion", version);

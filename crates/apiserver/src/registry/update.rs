@@ -53,7 +53,8 @@ impl Api {
             return Err(nameless(request));
         }
         decode::place(&mut object, namespace, &request.name)?;
-        let version = api::meta::resource_version(&object).to_owned();
+        // Version 0 is none.
+        let version = api::meta::resource_version(&object).trim_start_matches('0').to_owned();
         if !version.is_empty() && version.parse::<u64>().is_err() {
             return Err(ApiError::Unexpected(format!(
                 "strconv.ParseUint: parsing {version:?}: invalid syntax"
@@ -221,7 +222,8 @@ impl Api {
                 subresource: &request.subresource,
                 now,
             };
-            let mut object = api::patch::apply::apply(old, &patch, resource, writer, force)?;
+            let merged = api::patch::apply::apply(old, &patch, resource, writer, force)?;
+            let mut object = as_its_kind(merged, &patch, resource)?;
             let namespace = if resource.namespaced { request.namespace.as_str() } else { "" };
             decode::place(&mut object, namespace, &request.name)?;
             let version = api::meta::resource_version(&patch);
@@ -255,11 +257,10 @@ impl Api {
         let resource = &request.resource;
         let mut current = self.shelf(resource).get(&request.key());
         let stored = || self.stored(resource, &request.namespace, &request.name);
-        let mut fresh = false;
-        if current.is_none() {
+        let mut fresh = current.is_none();
+        if fresh {
             // Perhaps it is newer than the cache.
             current = stored().await?;
-            fresh = true;
         }
         for attempt in 0..TRIES_MAX {
             let old = match &current {
@@ -278,7 +279,7 @@ impl Api {
                 }
                 decided => decided?,
             };
-            let Decided { object, pinned } = decided;
+            let Decided { mut object, pinned } = decided;
             let (Some(entry), Some(old)) = (&current.clone(), old) else {
                 match Box::pin(self.insert_instead(request, object, track, dry_run)).await {
                     // Somebody else was faster: now there is something to change.
@@ -299,6 +300,7 @@ impl Api {
                 }
                 Committed::Done(entry.clone())
             } else if dry_run {
+                hooks::on_write(self, resource, &mut object, Some(&old)).await?;
                 let bytes = super::commit::stored_bytes(resource, &object);
                 Committed::Done(Entry::new(&bytes, entry.revision))
             } else {
@@ -473,6 +475,18 @@ fn not_restored(found: &str, wanted: &str) -> String {
     }
 }
 
+/// What an apply has made, with amounts, times and bytes read as in any other write.
+fn as_its_kind(merged: Value, patch: &Value, resource: &Resource) -> Result<Value, ApiError> {
+    if resource.custom {
+        return Ok(merged);
+    }
+    let read = api::codec::conform_named(merged, &resource.schema, Some(patch));
+    read.map(|read| read.value).map_err(|error| {
+        let why = error.message();
+        ApiError::Unexpected(format!("failed to convert new object to proper version: {why}"))
+    })
+}
+
 /// What an apply configuration must and must not say of itself.
 fn check_applied(patch: &Value, resource: &Resource) -> Result<(), ApiError> {
     let (version, kind) = api::meta::type_meta(patch);
@@ -518,7 +532,7 @@ fn needs_version(request: &Request) -> ApiError {
     ApiError::invalid(&resource.group, &resource.plural, &request.name, errors)
 }
 
-fn uid_conflict(request: &Request, asked: &str, found: &str) -> ApiError {
+pub(super) fn uid_conflict(request: &Request, asked: &str, found: &str) -> ApiError {
     let key = crate::storage::keys::object(&request.resource, &request.namespace, &request.name);
     ApiError::Conflict {
         resource: request.resource.resource_name(),

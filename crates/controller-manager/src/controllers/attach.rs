@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use client::cache::Changed;
 use client::{Action, Cache, Controller, Key, Plan, Wake};
@@ -187,7 +188,7 @@ impl Controller for VolumeAttachments {
             plan = plan.status(node, json!({"volumesAttached": volumes.collect::<Vec<_>>()}));
         }
         plan = plan.each(release, |attachment| Action::delete(&**attachment));
-        plan = seen.attach(plan);
+        plan = seen.until_lost(seen.attach(plan), now);
         for (need, severity, reason, what, why) in events {
             let volume = need.volume.metadata.name.as_deref().unwrap_or_default();
             let text = format!("AttachVolume.{what} for volume {volume:?} {why}");
@@ -224,6 +225,15 @@ impl Seen {
             plan = plan.push(Action::create(&attachment));
         }
         plan
+    }
+
+    /// Looks again when a node that is not ready loses its volumes: no event tells of that.
+    fn until_lost(&self, plan: Plan, now: Timestamp) -> Plan {
+        let Some(since) = self.node.as_deref().and_then(unready_since) else { return plan };
+        match u64::try_from(since.as_second() + UNMOUNT_MAX_S - now.as_second()) {
+            Ok(left) => plan.requeue_after(Duration::from_secs(left + 1)),
+            Err(_) => plan,
+        }
     }
 
     /// Whether the node may still have a volume mounted.

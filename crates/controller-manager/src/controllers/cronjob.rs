@@ -12,6 +12,7 @@ use k8s_openapi::api::core::v1::ObjectReference;
 use serde_json::{Value, json};
 
 use super::job::is_finished;
+use crate::pods::inherited;
 use schedule::{MISSED_MAX, Schedule};
 
 mod schedule;
@@ -213,7 +214,8 @@ fn turn(
 /// The Job of a time; its name says which, so that it is made once.
 fn job_of(cron: &CronJob, spec: &CronJobSpec, at: Timestamp, schedule: &Schedule) -> Job {
     let template = spec.job_template.clone();
-    let mut metadata = template.metadata.unwrap_or_default();
+    let mut metadata = inherited(template.metadata);
+    metadata.finalizers = None;
     let cron_name = cron.metadata.name.as_deref().unwrap_or_default();
     metadata.name = Some(format!("{cron_name}-{}", at.as_second() / 60));
     metadata.namespace.clone_from(&cron.metadata.namespace);

@@ -16,7 +16,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use serde_json::json;
 
 use crate::pods::{
-    adopters, available_in, claim, is_controlled, is_ready, orphans, phase, picks, share,
+    adopters, available_in, claim, inherited, is_controlled, is_ready, orphans, phase, picks, share,
 };
 use crate::revisions::{self, HASH, hash_of};
 
@@ -385,10 +385,9 @@ impl<'a> Turn<'a> {
     /// A new pod for a node.
     fn pod(&self, node: &str) -> Pod {
         let template = self.set.spec.as_ref().map(|s| s.template.clone()).unwrap_or_default();
-        let mut metadata = template.metadata.unwrap_or_default();
+        let mut metadata = inherited(template.metadata);
         let name = self.set.metadata.name.as_deref().unwrap_or_default();
-        metadata.name = None;
-        metadata.generate_name = Some(format!("{name}-"));
+        metadata.generate_name = Some(crate::pods::prefix(name));
         metadata.namespace.clone_from(&self.set.metadata.namespace);
         metadata.owner_references = Some(vec![controlled_by(self.set)]);
         let labels = metadata.labels.get_or_insert_default();

@@ -133,9 +133,11 @@ impl Controller for Deployments {
             replicas(set) > 0 && annotation(set, DESIRED).is_some_and(|desired| desired != wanted)
         };
         plan = if spec.paused == Some(true) {
-            let new = newest(&seen.deployment, &seen.sets).or(seen.sets.last());
+            let current = newest(&seen.deployment, &seen.sets);
+            let new = current.or(seen.sets.last());
             let old = seen.sets.iter().filter(|set| new.is_none_or(|new| !Arc::ptr_eq(new, set)));
-            tidy(scale(plan, seen), &Vec::from_iter(old), spec)
+            let plan = tidy(scale(plan, seen), &Vec::from_iter(old), spec);
+            if let Some(current) = current { number(plan, seen, current) } else { plan }
         } else if seen.sets.iter().any(scaled) {
             scale(plan, seen)
         } else {

@@ -32,6 +32,8 @@ pub struct Seen {
     pods: Vec<Arc<Pod>>,
     /// How many pods the owners of these pods want in all.
     wanted: i32,
+    /// Why `wanted` is too little: the scale of an owner is not known.
+    doubt: Option<String>,
     /// When to ask again, where only the API server knows of an owner.
     again: Option<Duration>,
 }
@@ -88,17 +90,25 @@ impl Controller for Disruptions {
             let least = b.spec.as_ref().and_then(|s| s.min_available.as_ref());
             matches!(least, Some(IntOrString::Int(_)))
         };
-        for pod in &pods {
-            if let Some((uid, scale)) = scale(cache, pod) {
-                scales.insert(uid, scale);
-            } else if let Some(owner) = foreign(pod).filter(|_| !absolute(&budget)) {
+        let mut doubt = None;
+        for pod in pods.iter().filter(|_| !absolute(&budget)) {
+            let mut owners = pod.metadata.owner_references.iter().flatten();
+            let Some(owner) = owners.find(|o| o.controller == Some(true)) else { continue };
+            let found = if is_cached(owner) {
+                scale(cache, &key.namespace, owner)
+            } else {
                 let known = scales::of(owner, &key.namespace);
                 let wait = if known.is_some() { NEXT_ANSWER } else { FIRST_ANSWER };
                 again = Some(again.map_or(wait, |soonest: Duration| soonest.min(wait)));
-                scales.insert(owner.uid.clone(), known.flatten().unwrap_or(0));
+                known.flatten().map(|count| (owner.uid.clone(), count))
+            };
+            if found.is_none() {
+                let text = format!("the scale of {} {:?} is not known", owner.kind, owner.name);
+                doubt = Some(text).max(doubt);
             }
+            scales.extend(found);
         }
-        Some(Seen { budget, pods, wanted: scales.into_values().sum(), again })
+        Some(Seen { budget, pods, wanted: scales.into_values().sum(), doubt, again })
     }
 
     fn reconcile(seen: &Seen, now: Timestamp) -> Plan {
@@ -122,7 +132,8 @@ impl Controller for Disruptions {
             pod.metadata.deletion_timestamp.is_none() && is_ready(pod) && !disrupted.contains(name)
         });
         let healthy = i32::try_from(healthy.count()).unwrap_or(i32::MAX);
-        let allowed = if expected > 0 { (healthy - desired).max(0) } else { 0 };
+        let allowed =
+            if expected > 0 && seen.doubt.is_none() { (healthy - desired).max(0) } else { 0 };
         let known = budget.status.iter().flat_map(|s| s.disrupted_pods.iter().flatten());
         // What is left out of a merge stays: those that go have to be named.
         let gone: Map<String, Value> = known
@@ -152,7 +163,7 @@ impl Controller for Disruptions {
                 "disruptionsAllowed": allowed,
                 "disruptedPods": if gone.is_empty() { json!({}) } else { Value::Object(gone) },
                 "observedGeneration": budget.metadata.generation,
-                "conditions": [condition(budget, allowed > 0, now)],
+                "conditions": [condition(seen, allowed > 0, now)],
             }),
         )
     }
@@ -181,18 +192,17 @@ fn puzzles(seen: &Seen) -> Option<(&'static str, &'static str, String)> {
     Some(("Warning", "UnmanagedPods", text))
 }
 
-/// The controller of a pod, if its kind is none of those that are in the cache.
-fn foreign(pod: &Pod) -> Option<&OwnerReference> {
-    let owners = pod.metadata.owner_references.iter().flatten();
-    let known = ["StatefulSet", "ReplicationController", "ReplicaSet"];
-    owners.into_iter().find(|o| o.controller == Some(true) && !known.contains(&o.kind.as_str()))
+/// Whether an owner's kind is in the cache; operators have others of the same names.
+fn is_cached(owner: &OwnerReference) -> bool {
+    let group = owner.api_version.split_once('/').map_or("", |(group, _)| group);
+    matches!(
+        (group, owner.kind.as_str()),
+        ("apps", "StatefulSet" | "ReplicaSet") | ("", "ReplicationController")
+    )
 }
 
-/// The owner of a pod whose scale counts, and its scale.
-fn scale(cache: &Cache, pod: &Pod) -> Option<(String, i32)> {
-    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-    let owner =
-        pod.metadata.owner_references.iter().flatten().find(|o| o.controller == Some(true))?;
+/// Whose scale counts for the pods of such an owner, and that scale.
+fn scale(cache: &Cache, namespace: &str, owner: &OwnerReference) -> Option<(String, i32)> {
     if owner.kind == "StatefulSet" {
         let set = cache.get::<StatefulSet>(namespace, &owner.name)?;
         let replicas = set.spec.as_ref().and_then(|s| s.replicas).unwrap_or(1);
@@ -202,8 +212,7 @@ fn scale(cache: &Cache, pod: &Pod) -> Option<(String, i32)> {
         let rc = cache.get::<ReplicationController>(namespace, &owner.name)?;
         return Some((owner.uid.clone(), rc.spec.as_ref().and_then(|s| s.replicas).unwrap_or(1)));
     }
-    let set =
-        cache.get::<ReplicaSet>(namespace, &owner.name).filter(|_| owner.kind == "ReplicaSet")?;
+    let set = cache.get::<ReplicaSet>(namespace, &owner.name)?;
     let above = set.metadata.owner_references.iter().flatten().find(|o| o.kind == "Deployment");
     let deployment = above.and_then(|o| cache.get::<Deployment>(namespace, &o.name));
     let replicas = match &deployment {
@@ -234,9 +243,13 @@ fn disrupted(seen: &Seen, now: Timestamp) -> (BTreeSet<&str>, Vec<&Pod>, Option<
     (names, late, recheck)
 }
 
-fn condition(budget: &PodDisruptionBudget, allowed: bool, now: Timestamp) -> Value {
-    let (status, reason) =
-        if allowed { ("True", "SufficientPods") } else { ("False", "InsufficientPods") };
+fn condition(seen: &Seen, allowed: bool, now: Timestamp) -> Value {
+    let budget = &*seen.budget;
+    let (status, reason) = match (allowed, &seen.doubt) {
+        (true, _) => ("True", "SufficientPods"),
+        (false, None) => ("False", "InsufficientPods"),
+        (false, Some(_)) => ("False", "SyncFailed"),
+    };
     let conditions = budget.status.iter().flat_map(|s| s.conditions.iter().flatten());
     let old = conditions.into_iter().find(|c| c.type_ == "DisruptionAllowed");
     let since = old.filter(|c| c.status == status).map(|c| json!(c.last_transition_time));
@@ -244,7 +257,7 @@ fn condition(budget: &PodDisruptionBudget, allowed: bool, now: Timestamp) -> Val
         "type": "DisruptionAllowed",
         "status": status,
         "reason": reason,
-        "message": "",
+        "message": seen.doubt.as_deref().unwrap_or_default(),
         "observedGeneration": budget.metadata.generation,
         "lastTransitionTime":
             since.unwrap_or_else(|| json!(now.strftime("%Y-%m-%dT%H:%M:%SZ").to_string())),
@@ -283,7 +296,7 @@ mod tests {
     }
 
     fn plan(spec: Value, status: Value, pods: Vec<Arc<Pod>>, wanted: i32) -> Plan {
-        let seen = Seen { budget: budget(spec, status), pods, wanted, again: None };
+        let seen = Seen { budget: budget(spec, status), pods, wanted, doubt: None, again: None };
         Disruptions::reconcile(&seen, Timestamp::from_second(1000).unwrap())
     }
 

@@ -217,7 +217,7 @@ impl Controller for EndpointsObjects {
         let service = &*seen.service;
         let is_alias =
             service.spec.as_ref().and_then(|spec| spec.type_.as_deref()) == Some("ExternalName");
-        if is_alias || service.metadata.deletion_timestamp.is_some() {
+        if is_alias {
             return Plan::new();
         }
         let (subsets, cut) = subsets(seen);
@@ -318,9 +318,10 @@ fn subsets(seen: &Seen) -> (Vec<EndpointSubset>, bool) {
         if publishes_unready(service) || is_ready(pod) { ready } else { unready }.push(entry);
     }
     let some = |list: Vec<EndpointAddress>| Some(list).filter(|l| !l.is_empty());
+    let portless = service.spec.as_ref().and_then(|s| s.ports.as_ref()).is_none_or(Vec::is_empty);
     let subsets = groups
         .into_iter()
-        .filter(|(ports, _)| !ports.is_empty() || headless(service))
+        .filter(|(ports, _)| !ports.is_empty() || portless)
         .map(|(ports, (ready, unready))| EndpointSubset {
             addresses: some(ready),
             not_ready_addresses: some(unready),

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use client::act::controlled_by;
+use client::act::{Op, controlled_by};
 use client::cache::Changed;
 use client::{Action, Cache, Controller, Key, Plan, Wake};
 use jiff::Timestamp;
@@ -92,9 +92,7 @@ impl Controller for EndpointSlices {
 
     fn reconcile(seen: &Seen, _: Timestamp) -> Plan {
         let service = &*seen.service;
-        if service.metadata.deletion_timestamp.is_some()
-            || service.spec.as_ref().and_then(|s| s.type_.as_deref()) == Some("ExternalName")
-        {
+        if service.spec.as_ref().and_then(|s| s.type_.as_deref()) == Some("ExternalName") {
             return Plan::new();
         }
         let mut groups: BTreeMap<(String, Ports), Vec<Endpoint>> = BTreeMap::new();
@@ -122,7 +120,12 @@ impl Controller for EndpointSlices {
         let mut form = form(service);
         form.metadata.annotations =
             triggered(seen).map(|at| BTreeMap::from([(TRIGGER_TIME.to_owned(), at)]));
-        settle(&seen.slices, wanted.collect(), &form)
+        let mut plan = settle(&seen.slices, wanted.collect(), &form);
+        if service.metadata.deletion_timestamp.is_some() {
+            // It serves until it is gone, but new slices would only be collected again.
+            plan.actions.retain(|action| !matches!(action.op, Op::Create { .. }));
+        }
+        plan
     }
 }
 

@@ -92,15 +92,12 @@ fn stay_s(pod: &Pod, taints: &[Taint], now: Timestamp) -> Option<i64> {
     let came = condition(pod, "PodScheduled").and_then(|c| c.last_transition_time.as_ref());
     let came = came.or(pod.metadata.creation_timestamp.as_ref());
     let stays = taints.iter().filter_map(|taint| {
-        let tolerated = tolerations.iter().filter(|t| tolerates(std::slice::from_ref(t), taint));
-        let seconds: Vec<Option<i64>> = tolerated.map(|t| t.toleration_seconds).collect();
-        if seconds.is_empty() {
-            return Some(0);
-        }
-        let shortest = seconds.into_iter().flatten().min()?;
+        let first = tolerations.iter().find(|t| tolerates(std::slice::from_ref(t), taint));
+        let Some(first) = first else { return Some(0) };
+        let seconds = first.toleration_seconds?;
         let since = taint.time_added.as_ref().map_or(now, |t| t.0);
         let since = came.map_or(since, |came| since.max(came.0));
-        Some((shortest - (now.as_second() - since.as_second())).max(0))
+        Some((seconds - (now.as_second() - since.as_second())).max(0))
     });
     stays.min()
 }

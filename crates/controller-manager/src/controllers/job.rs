@@ -19,7 +19,8 @@ use serde_json::{Value, json};
 
 use self::strays::{tracked, tracking, untrack};
 use crate::pods::{
-    adopters, claim, is_active, is_ended, is_ready, orphans, phase, picks, rank_for_deletion,
+    adopters, claim, inherited, is_active, is_ended, is_ready, orphans, phase, picks,
+    rank_for_deletion,
 };
 use conditions::Conditions;
 use policy::Verdict;
@@ -531,9 +532,8 @@ impl<'a> Turn<'a> {
     /// A new pod, of an index if the Job has them.
     fn create(&self, index: Option<i32>) -> Action {
         let template = self.spec.template.clone();
-        let mut metadata = template.metadata.unwrap_or_default();
+        let mut metadata = inherited(template.metadata);
         let name = self.job.metadata.name.as_deref().unwrap_or_default();
-        metadata.name = None;
         metadata.generate_name = Some(format!("{name}-"));
         metadata.namespace.clone_from(&self.job.metadata.namespace);
         metadata.owner_references = Some(vec![controlled_by(self.job)]);

@@ -15,7 +15,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, Time};
 use serde_json::{Value, json};
 
 use crate::pods::{
-    adopters, available_in, claim, is_active, is_ended, is_ready, orphans, picks, rank_for_deletion,
+    adopters, available_in, claim, inherited, is_active, is_ended, is_ready, orphans, picks,
+    rank_for_deletion,
 };
 
 /// Pods created or deleted at once.
@@ -265,10 +266,9 @@ impl Wanted<'_> {
     /// A new pod from the template.
     fn pod<T: Object>(&self, owner: &T) -> Pod {
         let template = self.template.cloned().unwrap_or_default();
-        let mut metadata = template.metadata.unwrap_or_default();
+        let mut metadata = inherited(template.metadata);
         let name = owner.metadata().name.as_deref().unwrap_or_default();
-        metadata.name = None;
-        metadata.generate_name = Some(format!("{name}-"));
+        metadata.generate_name = Some(crate::pods::prefix(name));
         metadata.namespace.clone_from(&owner.metadata().namespace);
         metadata.owner_references = Some(vec![controlled_by(owner)]);
         Pod { metadata, spec: template.spec, status: None }

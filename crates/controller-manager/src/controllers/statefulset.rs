@@ -16,7 +16,8 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::{Value, json};
 
 use crate::pods::{
-    adopters, available_in, claim, is_controlled, is_ended, is_ready, orphans, picks, share,
+    adopters, available_in, claim, inherited, is_controlled, is_ended, is_ready, orphans, picks,
+    share,
 };
 use crate::revisions::{self, HASH, Newest, hash_of};
 
@@ -363,7 +364,7 @@ impl<'a> Turn<'a> {
         let (revision, template) = self.revision(number);
         let template = template.clone();
         let name = format!("{}-{number}", self.name());
-        let mut metadata = template.metadata.unwrap_or_default();
+        let mut metadata = inherited(template.metadata);
         metadata.name = Some(name.clone());
         metadata.generate_name = Some(format!("{}-", self.name()));
         metadata.namespace.clone_from(&self.set.metadata.namespace);

@@ -71,6 +71,10 @@ fn annotation<'s>(secret: &'s Secret, name: &str) -> Option<&'s str> {
     secret.metadata.annotations.as_ref()?.get(name).map(String::as_str)
 }
 
+fn entry<'s>(secret: &'s Secret, key: &str) -> Option<&'s [u8]> {
+    Some(secret.data.as_ref()?.get(key)?.0.as_slice()).filter(|bytes| !bytes.is_empty())
+}
+
 fn decide(secret: &Secret, account: Option<&ServiceAccount>) -> Step {
     if secret.metadata.deletion_timestamp.is_some() {
         return Step::Nothing;
@@ -80,8 +84,9 @@ fn decide(secret: &Secret, account: Option<&ServiceAccount>) -> Step {
     if uid.is_some() && uid != account.metadata.uid.as_deref() {
         return Step::Delete;
     }
-    let has = |key: &str| secret.data.as_ref().is_some_and(|data| data.contains_key(key));
-    let filled = uid.is_some() && ["token", "namespace", "ca.crt"].into_iter().all(has);
+    let has = |key: &str| entry(secret, key).is_some();
+    let current = authority().is_empty() || entry(secret, "ca.crt") == Some(authority().as_bytes());
+    let filled = uid.is_some() && has("token") && has("namespace") && current;
     if filled { Step::Nothing } else { Step::Fill }
 }
 
@@ -134,6 +139,9 @@ async fn fill(
     let of = Key::of(&account.metadata);
     let reply: TokenRequest = client.post::<ServiceAccount, _, _>(&of, "token", &request).await?;
     let token = reply.status.and_then(|status| status.token).unwrap_or_default();
+    // Whoever uses the token that it has must find it there again.
+    let issued = annotation(secret, UID) == account.metadata.uid.as_deref();
+    let token = entry(secret, "token").filter(|_| issued).unwrap_or(token.as_bytes());
     let change = json!({
         "metadata": {
             "uid": meta.uid,
@@ -141,7 +149,7 @@ async fn fill(
             "annotations": {UID: account.metadata.uid},
         },
         "data": {
-            "token": ByteString(token.into_bytes()),
+            "token": ByteString(token.to_vec()),
             "namespace": ByteString(key.namespace.clone().into_bytes()),
             "ca.crt": ByteString(authority().into()),
         },

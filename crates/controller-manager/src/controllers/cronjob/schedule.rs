@@ -50,7 +50,13 @@ impl Schedule {
             return Ok(Self { when: When::Every(every), zone });
         }
         let parser = CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed);
-        let cron = parser.sloppy_ranges(true).build().parse(text);
+        // The parser knows neither that name, nor that steps of one day restrict nothing.
+        let fields = text.split_whitespace().map(|field| match field {
+            "@midnight" => "@daily",
+            "*/1" => "*",
+            other => other,
+        });
+        let cron = parser.sloppy_ranges(true).build().parse(&fields.collect::<Vec<_>>().join(" "));
         let cron = cron.map_err(|e| bad(e.to_string()))?;
         Ok(Self { when: When::Cron(Box::new(cron)), zone })
     }
@@ -76,18 +82,26 @@ impl Schedule {
             due = Due { last: Some(next), count: due.count + 1 };
             at = next;
             if due.count > MISSED_MAX {
-                // The last one is all that matters of so many: begin again near the end.
-                let step =
-                    (next.duration_since(from)).as_secs() / i64::try_from(due.count).unwrap_or(1);
-                let near = to.as_second() - 2 * step.max(60);
-                match Timestamp::from_second(near) {
-                    Ok(near) if near > at => at = near,
-                    _ => {}
-                }
-                due.count = MISSED_MAX + 1;
+                // The last one is all that matters of so many.
+                due.last = due.last.max(self.last(next, to));
+                break;
             }
         }
         due
+    }
+
+    /// The last start up to `to`; `known` is an earlier one.
+    fn last(&self, known: Timestamp, to: Timestamp) -> Option<Timestamp> {
+        let to = to.as_second();
+        match &self.when {
+            When::Every(every) => {
+                Timestamp::from_second(to - (to - known.as_second()) % every.as_secs()).ok()
+            }
+            When::Cron(cron) => {
+                let zoned = Timestamp::from_second(to).ok()?.to_zoned(self.zone.clone());
+                cron.find_previous_occurrence(&zoned, true).ok().map(|last| last.timestamp())
+            }
+        }
     }
 }
 
@@ -127,6 +141,9 @@ mod tests {
         let hourly = schedule("0 * * * *", None);
         let due = hourly.due(at("2026-01-01T00:00:00Z"), at("2026-01-01T03:30:00Z"));
         assert_eq!(due, Due { last: Some(at("2026-01-01T03:00:00Z")), count: 3 });
+        let uneven = schedule("* 0-3 1 1 *", None);
+        let due = uneven.due(at("2024-01-01T00:00:00Z"), at("2026-06-01T00:00:00Z"));
+        assert_eq!(due.last, Some(at("2026-01-01T03:59:00Z")));
         let minutely = schedule("* * * * *", None);
         let due = minutely.due(at("2020-01-01T00:00:00Z"), at("2026-01-01T03:30:30Z"));
         assert_eq!(due, Due { last: Some(at("2026-01-01T03:30:00Z")), count: MISSED_MAX + 1 });

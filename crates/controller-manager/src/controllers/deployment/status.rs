@@ -209,15 +209,17 @@ fn progressing(
         let message = "Deployment is resumed".to_owned();
         conditions.set(PROGRESSING, "Unknown", "DeploymentResumed", message);
     }
-    let Some(set) = newest(deployment, &seen.sets) else {
-        if creates {
-            let message = format!("Created new replica set {:?}", super::set_name(deployment));
-            conditions.set(PROGRESSING, "True", "NewReplicaSetCreated", message);
-        }
+    let new = newest(deployment, &seen.sets);
+    if new.is_none() && creates {
+        let message = format!("Created new replica set {:?}", super::set_name(deployment));
+        conditions.set(PROGRESSING, "True", "NewReplicaSetCreated", message);
         return None;
-    };
-    let name = set.metadata.name.as_deref().unwrap_or_default();
-    if conditions.get(PROGRESSING).is_none() {
+    }
+    // Recreate has no new set while it waits for old pods, and that may take too long as well.
+    let (kind, meta) =
+        new.map_or(("Deployment", &deployment.metadata), |set| ("ReplicaSet", &set.metadata));
+    let name = meta.name.as_deref().unwrap_or_default();
+    if new.is_some() && conditions.get(PROGRESSING).is_none() {
         let message = format!("Found new replica set {name:?}");
         conditions.set(PROGRESSING, "True", "FoundNewReplicaSet", message);
     }
@@ -226,13 +228,13 @@ fn progressing(
         // Nothing is rolled: that pods are added or lost is no progress.
         return None;
     }
-    if is_complete(deployment, set, &seen.sets) {
+    if new.is_some_and(|set| is_complete(deployment, set, &seen.sets)) {
         let message = format!("ReplicaSet {name:?} has successfully progressed.");
         conditions.set(PROGRESSING, "True", there, message);
         return None;
     }
     if progressed(seen, counts) {
-        let message = format!("ReplicaSet {name:?} is progressing.");
+        let message = format!("{kind} {name:?} is progressing.");
         conditions.renew(PROGRESSING, "True", "ReplicaSetUpdated", message);
         return Some(i64::from(deadline_s) + 1);
     }
@@ -245,7 +247,7 @@ fn progressing(
     if left >= 0 {
         return Some(left + 1);
     }
-    let message = format!("ReplicaSet {name:?} has timed out progressing.");
+    let message = format!("{kind} {name:?} has timed out progressing.");
     conditions.set(PROGRESSING, "False", exceeded, message);
     None
 }

@@ -1,0 +1,97 @@
+let str type: string
+let free x-kubernetes-preserve-unknown-fields: true
+let a apiVersion: a.io/v1, kind: Kite, metadata: {name: a}
+let in /apis/a.io/v1/namespaces
+let crd customresourcedefinitions
+let v1 name: v1, served: true, storage: true
+let schema /spec/versions/0/schema/openAPIV3Schema
+let any schema: {openAPIV3Schema: {type: object, $free}}
+POST $crd {metadata: {name: kites.a.io}, spec: {group: a.io, scope: Namespaced, names: {plural: kites, kind: Kite}, versions: [{$v1,
+  subresources: {scale: {specReplicasPath: .spec.size, statusReplicasPath: .status.size}},
+  schema: {openAPIV3Schema: {type: object, properties: {spec: {type: object, $free}, text: {$str}, any: {$free},
+  void: {$str, nullable: true, default: d}, filled: {$str, default: d}, tenth: {type: number, multipleOf: 0.1},
+  cidr: {$str, format: cidr}, day: {$str, format: date}, bytes: {$str, format: byte},
+  inner: {type: object, $free, x-kubernetes-embedded-resource: true},
+  pod: {type: object, $free, x-kubernetes-embedded-resource: true,
+  x-kubernetes-validations: [{rule: "self.kind == 'Pod' && self.metadata.name == 'p'"}]},
+  rising: {type: integer, x-kubernetes-validations: [{rule: self > oldSelf}]}, low: {type: integer, maximum: 1},
+  even: {type: integer, x-kubernetes-validations: [{rule: self % 2 == 0, message: odd}]},
+  map: {type: object, additionalProperties: {type: integer, x-kubernetes-validations: [{rule: self > 0}]}}}}}}]}}
+soon GET /apis/a.io/v1/kites
+
+## Null stays only where it may
+POST $in/$ns/kites {$a, void: null, filled: null, text: null} -> 201 [{void: null, filled: d}, '~"void":null', '!~"text"', "..."]
+
+## A field without a type takes anything
+APPLY $in/$ns/kites/a?fieldManager=m {$a, any: [1]} -> 201 {any: [1]}
+APPLY $in/$ns/kites/a?fieldManager=m {$a, any: a} -> 200 {any: a}
+APPLY $in/$ns/kites/a?fieldManager=m {$a, any: {a: b}} -> 200 {any: {a: b}}
+
+## An embedded object says what it is
+POST $in/$ns/kites {$a, inner: {a: b}} -> 422 {details: {causes: [{field: inner.apiVersion}, {field: inner.kind}, "..."]}}
+POST $in/$ns/kites {$a, inner: {apiVersion: v1, kind: A, metadata: {odd: 1}}} -> 201 {inner: {metadata: {odd: null}}}
+
+## Rules see kind and name of an embedded object
+POST $in/$ns/kites {$a, pod: {apiVersion: v1, kind: Pod, metadata: {name: p}}}
+
+## A multiple of a fraction need not be exact in binary
+POST $in/$ns/kites {$a, tenth: 0.35} -> 422
+POST $in/$ns/kites {$a, tenth: 0.3}
+
+## Texts are held to their formats
+POST $in/$ns/kites {$a, cidr: 10.0.0.0/33} -> 422
+POST $in/$ns/kites {$a, day: "2026-02-30"} -> 422
+POST $in/$ns/kites {$a, bytes: "!"} -> 422
+POST $in/$ns/kites {$a, cidr: 10.0.0.1/8, day: "2026-02-28", bytes: YQ==}
+
+## A rule about change holds for what stays the same
+POST $in/$ns/kites {$a, rising: 1}
+PATCH $in/$ns/kites/a {text: a} -> 422
+PATCH $in/$ns/kites/a {rising: 2}
+
+## A number out of bounds does not keep rules from being checked
+POST $in/$ns/kites {$a, low: 2, even: 1} -> 422 {details: {causes: [{field: low}, {field: even}]}}
+
+## A rule names the key of a map in brackets
+POST $in/$ns/kites {$a, map: {a: 0}} -> 422 {details: {causes: [{field: "map[a]"}]}}
+
+## What is scaled is a count
+POST $in/$ns/kites {$a, spec: {size: -1}} -> 422
+POST $in/$ns/kites {$a, spec: {size: a}} -> 422
+
+## A version is dropped only when nothing is stored in it
+POST $crd {metadata: {name: bs.b.io}, spec: {group: b.io, scope: Cluster, names: {plural: bs, kind: B}, versions: [{$v1, $any}]}}
+soon POST /apis/b.io/v1/bs {apiVersion: b.io/v1, kind: B, metadata: {name: a}}
+let v2 {name: v2, served: true, storage: true, $any}
+PATCH $crd/bs.b.io {spec: {versions: [$v2, {name: v1, served: false, storage: false, $any}]}} -> 200 {status: {storedVersions: [v1, v2]}}
+soon GET /apis/b.io/v1/bs -> 404
+soon PATCH /apis/b.io/v2/bs/a {} -> 200 {metadata: {generation: 1}}
+PATCH $crd/bs.b.io {spec: {versions: [$v2]}} -> 422
+PATCH $crd/bs.b.io/status {status: {storedVersions: [v2]}}
+PATCH $crd/bs.b.io {spec: {versions: [$v2]}}
+GET /apis/b.io/v2/bs/a -> 200 {apiVersion: b.io/v2}
+
+## A field that the schema has lost is gone from its objects
+POST $crd {metadata: {name: cs.c.io}, spec: {group: c.io, scope: Cluster, names: {plural: cs, kind: C}, versions: [{$v1, $any}]}}
+soon POST /apis/c.io/v1/cs {apiVersion: c.io/v1, kind: C, metadata: {name: a}, old: 1}
+JSONPATCH $crd/cs.c.io [{op: add, path: $schema, value: {type: object}}]
+soon POST /apis/c.io/v1/cs?dryRun=All {apiVersion: c.io/v1, kind: C, metadata: {name: b}, old: 1} -> 201 {old: null}
+GET /apis/c.io/v1/cs/a -> 200 {old: null}
+PATCH /apis/c.io/v1/cs/a?fieldValidation=Strict {metadata: {labels: {a: b}}} -> 200 {metadata: {generation: 1}}
+
+## A stricter schema spares what is not changed
+POST $crd {metadata: {name: ds.d.io}, spec: {group: d.io, scope: Cluster, names: {plural: ds, kind: D}, versions: [{$v1, $any}]}}
+soon POST /apis/d.io/v1/ds {apiVersion: d.io/v1, kind: D, metadata: {name: a}, a: 5, b: [5]}
+JSONPATCH $crd/ds.d.io [{op: add, path: $schema/properties,
+  value: {a: {type: integer, maximum: 1}, b: {type: array, items: {type: integer, x-kubernetes-validations: [{rule: self < 1}]}}}}]
+soon PATCH /apis/d.io/v1/ds/a?dryRun=All {a: 4} -> 422
+PATCH /apis/d.io/v1/ds/a {c: 1}
+PATCH /apis/d.io/v1/ds/a {b: [5, 0]} -> 422
+
+## A kind that is taken is granted when it is free
+POST $crd {metadata: {name: es.e.io}, spec: {group: e.io, scope: Cluster, names: {plural: es, kind: E}, versions: [{$v1, $any}]}}
+soon GET /apis/e.io/v1/es
+POST $crd {metadata: {name: fs.e.io}, spec: {group: e.io, scope: Cluster, names: {plural: fs, kind: E}, versions: [{$v1, $any}]}}
+soon GET $crd/fs.e.io -> 200 {status: {conditions: [{type: NamesAccepted, status: "False"}, "..."]}}
+DELETE $crd/es.e.io
+soon GET /apis/e.io/v1/fs

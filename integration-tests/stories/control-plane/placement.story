@@ -1,0 +1,95 @@
+let c containers: [{name: c, image: i}]
+let up status: {allocatable: {cpu: 4, pods: 99, r.io/a: 1}, conditions: [{type: Ready, status: "True"}]}
+let waits volumeBindingMode: WaitForFirstConsumer
+let static provisioner: kubernetes.io/no-provisioner, $waits
+let once accessModes: [ReadWriteOnce]
+let gig $once, resources: {requests: {storage: 1Gi}}
+let disk $once, capacity: {storage: 1Gi}, hostPath: {path: /d}
+let there nodeAffinity: {required: {nodeSelectorTerms: [{matchExpressions: [{key: zone, operator: In, values: [b]}]}]}}
+let uses $c, volumes: [{name: d, persistentVolumeClaim: {claimName: d}}]
+let placed {spec: {nodeName: "=>node"}}
+let selected volume.kubernetes.io/selected-node
+let slice nodeName: n2, pool: {name: p, resourceSliceCount: 1}, devices: [{name: d}]
+let shuns affinity: {podAntiAffinity: {requiredDuringSchedulingIgnoredDuringExecution: [{topologyKey: zone, labelSelector: {}}]}}
+POST priorityclasses {metadata: {name: high}, value: 9}
+POST nodes {metadata: {name: n1, labels: {zone: a}}, $up}
+POST nodes {metadata: {name: n2, labels: {zone: b}}, $up}
+soon GET nodes -> 200 "!~not-ready"
+soon POST pods?dryRun=All {metadata: {name: a}, spec: {priorityClassName: high, $c}}
+
+## A volume released by an earlier claim of the same name is passed over
+POST storageclasses {metadata: {name: $ns}, $static}
+POST persistentvolumes {metadata: {name: $ns-old}, spec: {$disk, storageClassName: $ns, claimRef: {namespace: $ns, name: d, uid: u}}}
+POST persistentvolumes {metadata: {name: $ns}, spec: {$disk, storageClassName: $ns}}
+POST persistentvolumeclaims {metadata: {name: d}, spec: {$gig, storageClassName: $ns}}
+POST pods {metadata: {name: a}, spec: {$uses}}
+soon GET pods/a -> 200 $placed
+
+## A claim that names a missing volume takes no other
+POST storageclasses {metadata: {name: $ns}, $static}
+POST persistentvolumes {metadata: {name: $ns}, spec: {$disk, storageClassName: $ns}}
+POST persistentvolumeclaims {metadata: {name: d}, spec: {$gig, storageClassName: $ns, volumeName: missing}}
+POST pods {metadata: {name: a}, spec: {$uses}}
+soon GET pods/a -> 200 {status: "~unbound immediate"}
+
+## A class named by the old annotation waits for its consumer too
+POST storageclasses {metadata: {name: $ns}, provisioner: a.io, $waits}
+POST persistentvolumeclaims {metadata: {name: d, annotations: {volume.beta.kubernetes.io/storage-class: $ns}}, spec: {$gig}}
+POST pods {metadata: {name: a}, spec: {$uses}}
+soon GET persistentvolumeclaims/d -> 200 {metadata: {annotations: {$selected: "=>node"}}}
+
+## A provisioner that turns a node down has the pod placed anew
+POST storageclasses {metadata: {name: $ns}, provisioner: a.io, $waits}
+POST persistentvolumeclaims {metadata: {name: d}, spec: {$gig, storageClassName: $ns}}
+POST pods {metadata: {name: a}, spec: {$uses}}
+soon GET persistentvolumeclaims/d -> 200 {metadata: {annotations: {$selected: "=>node"}}}
+PATCH persistentvolumeclaims/d {metadata: {annotations: {$selected: null}}}
+soon GET persistentvolumeclaims/d -> 200 {metadata: {annotations: {$selected: "=>node"}}}
+
+## A pod is not bound where the volume that it got cannot be reached
+POST storageclasses {metadata: {name: $ns}, provisioner: a.io, $waits}
+POST persistentvolumeclaims {metadata: {name: d}, spec: {$gig, storageClassName: $ns}} -> 201 {metadata: {uid: "=>uid"}}
+POST pods {metadata: {name: a}, spec: {nodeSelector: {zone: a}, $uses}}
+soon GET persistentvolumeclaims/d -> 200 {metadata: {annotations: {$selected: n1}}}
+POST persistentvolumes {metadata: {name: $ns}, spec: {$disk, $there, storageClassName: $ns, claimRef: {namespace: $ns, name: d, uid: $uid}}}
+soon GET pods/a -> 200 {spec: {nodeName: null}, status: "~node affinity"}
+
+## A device goes to the next pod when the first has ended
+POST deviceclasses {metadata: {name: a}, spec: {selectors: [{cel: {expression: 'device.driver == "a.io"'}}]}}
+POST resourceslices {metadata: {name: a}, spec: {driver: a.io, $slice}}
+POST resourceclaimtemplates {metadata: {name: t}, spec: {spec: {devices: {requests: [{name: r, exactly: {deviceClassName: a}}]}}}}
+let wants $c, resourceClaims: [{name: r, resourceClaimTemplateName: t}]
+POST pods {metadata: {name: a}, spec: {$wants}}
+soon GET pods/a -> 200 $placed
+POST pods {metadata: {name: b}, spec: {$wants}}
+soon GET pods/b -> 200 {status: "~cannot allocate all claims"}
+PATCH pods/a/status {status: {phase: Succeeded}}
+soon GET resourceclaims -> 200 {items: [{status: {reservedFor: [{name: b}]}}]}
+
+## Pods share a claim, which is given back after the last
+POST deviceclasses {metadata: {name: b}, spec: {selectors: [{cel: {expression: 'device.driver == "b.io"'}}]}}
+POST resourceslices {metadata: {name: b}, spec: {driver: b.io, $slice}}
+let wants $c, resourceClaims: [{name: r, resourceClaimName: r}]
+POST pods {metadata: {name: a}, spec: {$wants}}
+POST pods {metadata: {name: b}, spec: {$wants}}
+POST resourceclaims {metadata: {name: r}, spec: {devices: {requests: [{name: r, exactly: {deviceClassName: b}}]}}}
+soon GET pods -> 200 {items: [$placed, $placed]}
+soon GET resourceclaims/r -> 200 {status: {reservedFor: [{}, {}]}}
+DELETE pods?gracePeriodSeconds=0
+soon GET resourceclaims/r -> 200 {metadata: {finalizers: []}, status: {allocation: null}}
+
+## A pod preempts one that it shuns
+POST pods {metadata: {name: a}, spec: {nodeName: n1, terminationGracePeriodSeconds: 0, $c}}
+POST pods {metadata: {name: b}, spec: {nodeSelector: {zone: a}, priorityClassName: high, $c, $shuns}}
+soon GET pods -> 200 {items: [{metadata: {name: b}, spec: {nodeName: n1}}]}
+
+## A preemptor looks elsewhere when its nominated node is closed to it
+let one containers: [{name: c, image: i, resources: {limits: {r.io/a: 1}}}]
+PATCH nodes/n1 {metadata: {labels: {open: a}}}
+POST pods {metadata: {name: a}, spec: {nodeName: n1, $one}}
+POST pods {metadata: {name: b}, spec: {nodeName: n2, $one}}
+POST pods {metadata: {name: c}, spec: {nodeSelector: {open: a}, priorityClassName: high, $one}}
+soon GET pods -> 200 {items: [{metadata: {deletionTimestamp: "=>at"}}, {}, {status: {nominatedNodeName: n1}}]}
+PATCH nodes/n1 {metadata: {labels: {open: null}}}
+PATCH nodes/n2 {metadata: {labels: {open: a}}}
+soon GET pods/c -> 200 {status: {nominatedNodeName: n2}}

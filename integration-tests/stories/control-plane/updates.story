@@ -1,0 +1,65 @@
+let a metadata: {name: a}
+let c name: c, image: i
+let once accessModes: [ReadWriteOnce]
+let need affinity: {nodeAffinity: {requiredDuringSchedulingIgnoredDuringExecution: {nodeSelectorTerms
+let has operator: Exists
+let task template: {spec: {restartPolicy: Never, containers: [{$c}]}}
+
+## Tolerations are only added, and a deadline only comes nearer
+POST pods {$a, spec: {containers: [{$c}]}}
+JSONPATCH pods/a [{op: add, path: /spec/tolerations/-, value: {$has}}, {op: add, path: /spec/tolerations/0/tolerationSeconds, value: 1}]
+PATCH pods/a {spec: {tolerations: [{$has}]}} -> 422
+PATCH pods/a {spec: {activeDeadlineSeconds: 90}} -> 200 {metadata: {generation: 3}}
+PATCH pods/a {spec: {activeDeadlineSeconds: 91}} -> 422
+PATCH pods/a {spec: {activeDeadlineSeconds: null}} -> 422
+
+## The nodes for a pod are narrowed while it is gated
+POST pods {$a, spec: {schedulingGates: [{name: a}], containers: [{$c}]}}
+PATCH pods/a {spec: {$need: [{matchExpressions: [{key: a, $has}]}]}}}}}
+PATCH pods/a {spec: {$need: [{matchExpressions: [{key: a, $has}, {key: b, $has}]}]}}}}}
+PATCH pods/a {spec: {$need: [{matchExpressions: [{key: b, $has}]}]}}}}} -> 422
+STRATEGIC pods/a {spec: {schedulingGates: [{name: b}]}} -> 422
+PATCH pods/a {spec: {schedulingGates: null, nodeSelector: {a: b}}}
+PATCH pods/a {spec: {nodeSelector: {c: d}}} -> 422
+
+## A pod is applied again in spite of what admission added
+let do APPLY pods/a?fieldManager=m {apiVersion: v1, kind: Pod, $a, spec: {tolerations: [{key: a, $has}], volumes: [], containers: [{$c}]}}
+$do
+$do -> 200 {metadata: {generation: 1}}
+
+## A pod that is put without its priority keeps it
+let it {$a, spec: {serviceAccountName: default, automountServiceAccountToken: false, containers: [{$c}]}}
+POST pods $it
+PUT pods/a $it -> 200 {spec: {priority: 0}}
+
+## A claim gets its volume once
+POST persistentvolumeclaims {$a, spec: {$once, resources: {requests: {storage: 1Gi}}}}
+PATCH persistentvolumeclaims/a {spec: {volumeName: a}}
+PATCH persistentvolumeclaims/a {spec: {volumeName: ""}} -> 422
+
+## A volume keeps its source, but may get a secret to grow with
+POST persistentvolumes {metadata: {name: v}, spec: {$once, storageClassName: v, capacity: {storage: 1}, csi: {driver: a, volumeHandle: a}}}
+PATCH persistentvolumes/v {spec: {csi: {volumeHandle: b}}} -> 422
+PATCH persistentvolumes/v {spec: {volumeMode: Block}} -> 422
+PATCH persistentvolumes/v {spec: {csi: {controllerExpandSecretRef: {name: a, namespace: a}}}}
+
+## A job that has not begun is placed anew, but runs the same
+POST jobs {$a, spec: {suspend: true, $task}}
+PATCH jobs/a {spec: {backoffLimit: 1, template: {metadata: {labels: {a: b}}, spec: {nodeSelector: {a: b}, schedulingGates: [{name: a}]}}}}
+PATCH jobs/a {spec: {template: {spec: {$need: [{matchExpressions: [{key: a, $has}]}]}}}}}}}
+PATCH jobs/a {spec: {template: {spec: {containers: [{name: c, image: j}]}}}} -> 422
+PATCH jobs/a {spec: {completions: 2, parallelism: 2}} -> 422
+
+## A collection is deleted by its selector, with the options for each
+POST secrets {metadata: {name: a, labels: {a: b}, finalizers: [a.io/a]}}
+POST secrets {metadata: {name: b}}
+DELETE secrets {dryRun: [All]} -> 200 {items: [{}, {}]}
+DELETE secrets?labelSelector=a -> 200 {kind: SecretList, items: [{$a}]}
+GET secrets -> 200 {items: ["~deletionTimestamp", "!~deletionTimestamp"]}
+
+## A deadline moves a pod only into a quota that has room
+POST resourcequotas {$a, spec: {scopes: [Terminating], hard: {pods: 0}}}
+soon GET resourcequotas/a -> 200 {status: {used: {pods: "0"}}}
+soon POST pods?dryRun=All {$a, spec: {activeDeadlineSeconds: 9, containers: [{$c}]}} -> 403 "~exceeded"
+POST pods {$a, spec: {containers: [{$c}]}}
+PATCH pods/a {spec: {activeDeadlineSeconds: 9}} -> 403

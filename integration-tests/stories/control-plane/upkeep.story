@@ -1,0 +1,68 @@
+let c containers: [{name: c, image: i}]
+let serving {status: {phase: Running, podIP: 10.1.0.1, conditions: [{type: Ready, status: "True"}]}}
+let secret type: kubernetes.io/service-account-token, metadata: {name: s, annotations: {kubernetes.io/service-account.name: a}}
+POST nodes {metadata: {name: n1}, spec: {taints: [{key: k, effect: NoExecute}]}}
+
+## The first toleration that matches a taint says how long a pod stays
+let briefly {key: k, effect: NoExecute, tolerationSeconds: 1}
+POST pods {metadata: {name: a}, spec: {nodeName: n1, $c, tolerations: [{operator: Exists}, $briefly]}}
+POST pods {metadata: {name: b}, spec: {nodeName: n1, $c, tolerations: [$briefly, {operator: Exists}]}}
+soon GET pods/b -> 200 {metadata: {deletionTimestamp: "=>at"}, status: "~DeletionByTaintManager"}
+still GET pods/a -> 200 {metadata: {deletionTimestamp: null}}
+
+## Endpoints and slices follow the pods while a finalizer holds their Service
+POST services {metadata: {name: x, finalizers: [a.io/b]}, spec: {selector: {app: x}, ports: [{port: 80}]}}
+POST pods {metadata: {name: a, labels: {app: x}}, spec: {nodeName: n1, tolerations: [{operator: Exists}], $c}}
+PATCH pods/a/status $serving
+soon GET endpointslices -> 200 "~10.1.0.1"
+DELETE services/x
+PATCH pods/a/status {status: {podIP: 10.1.0.2, podIPs: [{ip: 10.1.0.2}]}}
+soon GET endpoints/x -> 200 "~10.1.0.2"
+soon GET endpointslices -> 200 "~10.1.0.2"
+
+## A headless Service leaves out a pod that has none of its ports
+POST pods {metadata: {name: a, labels: {app: x}}, spec: {nodeName: n1, tolerations: [{operator: Exists}], $c}}
+PATCH pods/a/status $serving
+POST services {metadata: {name: x}, spec: {clusterIP: None, selector: {app: x}, ports: [{port: 80}]}}
+soon GET endpoints/x -> 200 {subsets: [{}]}
+PATCH services/x {spec: {ports: [{port: 80, targetPort: web}]}}
+soon GET endpoints/x -> 200 {subsets: []}
+
+## A token Secret with a stale authority is mended and keeps its token
+POST serviceaccounts {metadata: {name: a}}
+POST secrets {$secret}
+soon GET secrets/s -> 200 {data: {token: "=>token", ca.crt: "=>authority"}}
+PATCH secrets/s {data: {ca.crt: eA==}}
+soon GET secrets/s -> 200 {data: {token: $token, ca.crt: $authority}}
+
+## An emptied token is issued again, and goes with its account
+POST serviceaccounts {metadata: {name: a}}
+POST secrets {$secret}
+soon GET secrets/s -> 200 {data: {token: "~ZXlK"}}
+PATCH secrets/s {data: {token: ""}}
+soon GET secrets/s -> 200 {data: {token: "~ZXlK"}}
+DELETE serviceaccounts/a
+soon GET secrets/s -> 404
+
+## A request is signed once approved, unless its usages are not the signer's
+RUN openssl req -new -newkey ed25519 -nodes -keyout /dev/null -subj /CN=eve 2>/dev/null | base64 -w0 -> 0 "=>request"
+let asks request: $request, signerName: kubernetes.io/kube-apiserver-client
+let approved {status: {conditions: [{type: Approved, status: "True"}]}}
+POST certificatesigningrequests {metadata: {name: a}, spec: {$asks, usages: [client auth]}}
+POST certificatesigningrequests {metadata: {name: b}, spec: {$asks, usages: [server auth]}}
+PATCH certificatesigningrequests/a/approval $approved
+PATCH certificatesigningrequests/b/approval $approved
+soon GET certificatesigningrequests/a -> 200 {status: {certificate: "=>pem"}}
+soon GET certificatesigningrequests/b -> 200 {status: {certificate: null, conditions: [{}, {reason: SignerValidationFailure}]}}
+
+## A budget asks an operator's kind for its scale, even if that is called StatefulSet
+# Kubernetes passes this only when the kind is 30 s older than the budget.
+POST customresourcedefinitions {metadata: {name: statefulsets.a.io}, spec: {group: a.io, scope: Namespaced,
+  names: {plural: statefulsets, kind: StatefulSet}, versions: [{name: v1, served: true, storage: true,
+  subresources: {scale: {specReplicasPath: .spec.size, statusReplicasPath: .status.size}},
+  schema: {openAPIV3Schema: {type: object, x-kubernetes-preserve-unknown-fields: true}}}]}}
+let kind apiVersion: a.io/v1, kind: StatefulSet
+soon POST /apis/a.io/v1/namespaces/$ns/statefulsets {$kind, metadata: {name: x}, spec: {size: 3}} -> 201 {metadata: {uid: "=>uid"}}
+POST pods {metadata: {name: a, labels: {app: x}, ownerReferences: [{$kind, name: x, uid: $uid, controller: true}]}, spec: {$c}}
+POST poddisruptionbudgets {metadata: {name: x}, spec: {maxUnavailable: 1, selector: {}}}
+soon GET poddisruptionbudgets/x -> 200 {status: {expectedPods: 3}}
