@@ -158,7 +158,7 @@ async fn survives() -> anyhow::Result<()> {
     machine::output("ip", &["link", "add", "switch", "type", "bridge"])?;
     machine::output("ip", &["addr", "add", "10.77.0.1/24", "dev", "switch"])?;
     machine::output("ip", &["link", "set", "switch", "up"])?;
-    let machines = [2, 3].map(|last| -> anyhow::Result<Neighbour> {
+    let machines = [2, 3, 4].map(|last| -> anyhow::Result<Neighbour> {
         let port = format!("port{last}");
         let machine = Neighbour::new(&port, &format!("10.77.0.{last}/24"))?;
         machine::output("ip", &["link", "set", &port, "master", "switch"])?;
@@ -170,10 +170,11 @@ async fn survives() -> anyhow::Result<()> {
     let own = program("ironclad")?.display().to_string();
     let words = ["token", "create", "--control-plane", "--data-dir", &dir];
     let words = machine::output(&own, &words)?;
-    let [second, third] = machines;
+    let [second, third, fourth] = machines;
     let second = Joined::skewed("n2", second?, &words, 60)?;
     let third = Joined::skewed("n3", third?, &words, -60)?;
     skewed(&cluster.seen().await?).await?;
+    let worker = Joined::new("worker", fourth?, &invitation(&cluster)?)?;
     cluster.seen().await?.client.create(&map("before")).await?;
 
     cluster.kill()?;
@@ -188,6 +189,7 @@ async fn survives() -> anyhow::Result<()> {
     }
     println!("written again {} ms after the leader was killed", lost.elapsed().as_millis());
     client.get::<ConfigMap>("default", "before").await.context("what was acknowledged is lost")?;
+    runs_a_pod(&client, "worker").await.context("a node that has joined by the lost machine")?;
 
     // It comes back, and hears what it has missed.
     cluster.up()?;
@@ -210,7 +212,7 @@ async fn survives() -> anyhow::Result<()> {
         answer => Ok(answer),
     };
     soon("the third answers again", read).await?.context("it reads what is old")?;
-    drop((second, third));
+    drop((worker, second, third));
     Ok(())
 }
 
@@ -388,15 +390,23 @@ async fn back_with_an_old_certificate(cluster: &Cluster, far: &Joined) -> anyhow
     .await
 }
 
+/// Starts the pod `alone` on a node.
+async fn runs_a_pod(client: &client::Client, node: &str) -> anyhow::Result<()> {
+    let spec = json!({"nodeName": node, "terminationGracePeriodSeconds": 1, "containers": [{"name": "c"}]});
+    client.create::<Pod>(&serde_json::from_value(crate::pods::pod("alone", spec))?).await?;
+    soon("it is ready", async || {
+        let pod = json!(client.get::<Pod>("default", "alone").await?);
+        ensure!(integration_tests::ready(&pod), "{}", pod["status"]);
+        Ok(())
+    })
+    .await
+}
+
 /// A node is drained and forgotten.
 async fn removed(seen: &Seen, dir: &str) -> anyhow::Result<()> {
     let own = program("ironclad")?.display().to_string();
     let ironclad = |words: &[&str]| machine::output(&own, &[words, &["--data-dir", dir]].concat());
-    let mut spec = crate::sets::set("alone", &Value::Null)["spec"]["template"]["spec"].take();
-    spec["nodeName"] = "far".into();
-    let metadata = json!({"name": "alone", "namespace": "default", "labels": {"app": "alone"}});
-    seen.create::<Pod>(json!({"metadata": metadata, "spec": spec})).await?;
-    seen.ready_pods("alone", 1).await?;
+    runs_a_pod(&seen.client, "far").await?;
     ensure!(ironclad(&["node", "drain", "far"]).is_err(), "a pod that nobody makes again is lost");
     ironclad(&["node", "remove", "--force", "far"])?;
     ensure!(

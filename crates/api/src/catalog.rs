@@ -194,8 +194,12 @@ pub struct Resource {
 /// defaults of today.
 #[derive(Clone, Debug)]
 pub struct Form {
+    /// Whether it has defaults.
+    pub fills: bool,
     /// The revision of the definition: what was stored before may have fields that it no longer knows.
     pub since: i64,
+    /// The generation of the definition.
+    pub generation: i64,
     /// Names the state of the definition and the version.
     pub id: String,
     /// The webhook that converts between versions (`spec.conversion.webhook`); `Null` where they differ in name only.

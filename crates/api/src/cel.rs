@@ -54,7 +54,7 @@ pub enum Val {
     /// Bytes, `b'…'`.
     Bytes(Arc<[u8]>),
     /// A list.
-    List(Arc<[Val]>),
+    List(Items),
     /// A map or an object.
     Map(Arc<Entries>),
     /// Something that may be missing, as `a.?b` gives it.
@@ -81,6 +81,34 @@ pub enum Val {
     Authorizer(Arc<Authorizer>),
     /// What he answers: whether, and why.
     Decision(bool, Arc<str>),
+}
+
+/// The items of a list.
+#[derive(Clone, Debug)]
+pub struct Items {
+    of: Arc<[Val]>,
+    /// No item is there twice, and the same in another order are the same list.
+    pub(crate) unordered: bool,
+}
+
+impl std::ops::Deref for Items {
+    type Target = [Val];
+
+    fn deref(&self) -> &[Val] {
+        &self.of
+    }
+}
+
+impl FromIterator<Val> for Items {
+    fn from_iter<I: IntoIterator<Item = Val>>(items: I) -> Self {
+        Self { of: items.into_iter().collect(), unordered: false }
+    }
+}
+
+impl From<Vec<Val>> for Items {
+    fn from(items: Vec<Val>) -> Self {
+        Self { of: items.into(), unordered: false }
+    }
 }
 
 /// The entries of a map.

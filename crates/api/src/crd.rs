@@ -62,13 +62,14 @@ pub fn stored(crd: &Value) -> Option<Resource> {
 /// How objects are shown in a version; `None` where there is but one, without defaults and never changed.
 fn form(crd: &Value, version: &Value) -> Option<Arc<Form>> {
     let generation = crate::meta::generation(crd);
-    let plain = generation <= 1 && !fills(&version["schema"]["openAPIV3Schema"]);
-    if crd["spec"]["versions"].items().len() == 1 && plain {
+    let fills = fills(&version["schema"]["openAPIV3Schema"]);
+    if crd["spec"]["versions"].items().len() == 1 && generation <= 1 && !fills {
         return None;
     }
     let since = crate::meta::resource_version(crd).parse().unwrap_or(0);
     let id = format!("{}/{generation}/{}", crate::meta::uid(crd), version["name"].text());
-    Some(Arc::new(Form { since, id, webhook: crd["spec"]["conversion"]["webhook"].clone() }))
+    let webhook = crd["spec"]["conversion"]["webhook"].clone();
+    Some(Arc::new(Form { fills, since, generation, id, webhook }))
 }
 
 /// Whether a schema has defaults anywhere.

@@ -289,6 +289,8 @@ pub enum ApiError {
         resource: ResourceName,
         /// Which name.
         name: String,
+        /// Whether what has the name is being deleted.
+        going: bool,
     },
     /// 409: a generated name is taken; the client may try again.
     GeneratedNameTaken {
@@ -480,8 +482,9 @@ impl ApiError {
             Self::MethodNotAllowed => {
                 "the server does not allow this method on the requested resource".to_owned()
             }
-            Self::AlreadyExists { resource, name } => {
-                format!("{resource} \"{name}\" already exists")
+            Self::AlreadyExists { resource, name, going } => {
+                let head = if *going { "object is being deleted: " } else { "" };
+                format!("{head}{resource} \"{name}\" already exists")
             }
             Self::GeneratedNameTaken { resource, name } => format!(
                 "{resource} \"{name}\" already exists, the server was not able to generate a \
@@ -539,7 +542,7 @@ impl ApiError {
                 set_causes(&mut d, vec![cause("", message, "")]);
             }
             Self::NotFound { resource, name }
-            | Self::AlreadyExists { resource, name }
+            | Self::AlreadyExists { resource, name, .. }
             | Self::GeneratedNameTaken { resource, name }
             | Self::Conflict { resource, name, .. } => name_details(&mut d, resource, name),
             Self::ApplyConflicts(list) => {

@@ -14,7 +14,7 @@ use daemon::Context;
 use crate::registry::Api;
 use crate::request::{Action, Body, DeleteOptions, FieldValidation, Format, Request, WriteOptions};
 
-const SHELF: &str = "apiextensions.k8s.io/customresourcedefinitions";
+pub(crate) const SHELF: &str = "apiextensions.k8s.io/customresourcedefinitions";
 const QUEUE: &str = "crdEstablishing";
 const MANAGER: &str = "kube-apiserver";
 /// When what failed is tried again.

@@ -25,6 +25,7 @@ http {
     server {
         listen 127.0.0.1:$((port + 1));
         listen 127.0.0.1:$((port + 2)) ssl;
+        ssl_protocols TLSv1.3; # as ours
         ssl_certificate $cert; ssl_certificate_key $key;
         location / {
             proxy_pass http://pods; proxy_http_version 1.1; proxy_set_header Connection "";

@@ -51,7 +51,7 @@ impl NodeService {
             "stats/summary" => {
                 let sample = self.sample().await?;
                 let before = self.last.lock().replace(sample.clone());
-                let (_, traffic) = self.traffic().await?;
+                let (_, traffic) = self.traffic().await.unwrap_or_default();
                 let mut page = stats::summary(&self.node.name, &sample, before.as_ref(), &traffic);
                 let mut dirs = std::path::Path::new(&self.node.log_dir).ancestors();
                 if let Some(disk) = dirs.find_map(|dir| nix::sys::statvfs::statvfs(dir).ok()) {

@@ -35,6 +35,14 @@ impl Steps {
         self.take(1)?;
         self.read(a.size().min(b.size()))?;
         match (a, b) {
+            (Val::List(a), Val::List(b)) if a.unordered && a.len() == b.len() => {
+                for (item, other) in a.iter().zip(b.iter()) {
+                    if !self.same(item, other)? && self.position(b, item, false)?.is_none() {
+                        return Ok(false);
+                    }
+                }
+                Ok(true)
+            }
             (Val::List(a), Val::List(b)) if a.len() == b.len() => {
                 self.all_same(a.iter().zip(b.iter()))
             }

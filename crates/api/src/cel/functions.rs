@@ -297,7 +297,7 @@ fn of_text(name: &str, text: &Arc<str>, args: &[Val]) -> Result<Val> {
     }
 }
 
-fn of_list(name: &str, list: &Arc<[Val]>, args: &[Val]) -> Result<Val> {
+fn of_list(name: &str, list: &[Val], args: &[Val]) -> Result<Val> {
     let best = |wanted: Ordering| {
         let mut items = list.iter();
         let first = items.next().cloned();

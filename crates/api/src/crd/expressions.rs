@@ -37,7 +37,9 @@ fn seen(s: &Value, v: &Value) -> Val {
             Val::map(with_words(s, entries.collect()), false)
         }
         Value::Array(items) => {
-            Val::List(items.iter().map(|item| seen(&s["items"], item)).collect())
+            let mut list: cel::Items = items.iter().map(|item| seen(&s["items"], item)).collect();
+            list.unordered = matches!(s["x-kubernetes-list-type"].text(), "set" | "map");
+            Val::List(list)
         }
         Value::Str(text) => Val::formatted(text, s["format"].text()),
         Value::Int(whole) if s["type"].text() == "number" => Val::Double(*whole as f64),
@@ -82,7 +84,7 @@ pub(super) fn any(s: &Value) -> bool {
 /// Holds a value, and all below it, against the rules of its schema.
 pub(super) fn check(path: &str, s: &Value, (v, old): Change<'_>, errs: &mut FieldErrors) {
     let unchanged = old == Some(v);
-    if v.is_null() || (unchanged && !any(s)) {
+    if v.is_null() || s.is_null() {
         return;
     }
     for rule in s[RULES].items() {

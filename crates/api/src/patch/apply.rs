@@ -391,6 +391,7 @@ fn cap(owners: &mut Vec<Owner>) {
 pub fn track_update(old: Option<&Value>, new: &mut Value, resource: &Resource, writer: Writer<'_>) {
     if old.is_none()
         && writer.subresource.is_empty()
+        && new["metadata"]["managedFields"].items().is_empty()
         && let Some(fields) = first::fields(resource, blank(resource), new)
     {
         let some = !fields.is_empty();
@@ -412,8 +413,8 @@ pub fn track_update(old: Option<&Value>, new: &mut Value, resource: &Resource, w
         Some(old) if sent.is_empty() || !writer.subresource.is_empty() || !owners_valid(new) => {
             read_owners(old)
         }
-        Some(_) => read_owners(new),
-        None => Vec::new(),
+        None if !writer.subresource.is_empty() || !owners_valid(new) => Vec::new(),
+        _ => read_owners(new),
     };
     if old.is_some() && owners.is_empty() {
         // Nobody applied yet and the record was dropped or never kept: it stays away.
@@ -464,7 +465,12 @@ pub fn apply(
             keep.child(path).here = true;
         }
         match versions::other(resource, &last.api_version) {
-            None => typed::prune(kind, &mut merged, &last.set, &keep),
+            None if last.set == me.set => {}
+            None => {
+                typed::prune(kind, &mut merged, &last.set, &keep);
+                // A null takes away what is empty only now.
+                merged = typed::merge(kind, Some(&merged), &config);
+            }
             Some(row) => {
                 let mut there = resource.convert(&merged, row);
                 typed::prune(Kind::Struct(&row.schema), &mut there, &last.set, &keep);

@@ -233,7 +233,10 @@ fn compare_lists(
     // Of two with one name the first counts.
     let after: BTreeMap<&CompactString, &Value> = news.iter().rev().map(|(e, v)| (e, *v)).collect();
     let before: BTreeSet<&CompactString> = olds.iter().map(|(e, _)| e).collect();
-    for (e, o) in &olds {
+    // But the second has not changed for that.
+    let twice = after.len() < news.len();
+    let kept: BTreeSet<_> = news.iter().filter(|_| twice).map(|(_, n)| n.to_bytes()).collect();
+    for (e, o) in olds.iter().filter(|(_, o)| !(twice && kept.contains(&o.to_bytes()))) {
         let n = after.get(e).copied();
         path.push(e.clone());
         walk_compare(kind_of(item), Some(*o), n, path, out);
@@ -310,7 +313,8 @@ pub(super) fn to_set(kind: Kind<'_>, v: &Value) -> Set {
 /// Merges an apply configuration into an object.
 pub(super) fn merge(kind: Kind<'_>, live: Option<&Value>, config: &Value) -> Value {
     // Nothing is said of what is below: it stays, but for what the writer had there before.
-    if let Some(live) = live.filter(|live| config.is_null() && !kind.is_leaf_for(Some(live))) {
+    let stays = config.is_null() && has_content(live) && !kind.is_leaf_for(live);
+    if let Some(live) = live.filter(|_| stays) {
         return live.clone();
     }
     if kind.is_leaf_for(Some(config)) || live.is_none_or(|l| kind.is_leaf_for(Some(l))) {
@@ -342,12 +346,15 @@ fn merge_lists(rule: &ListType, item: &Field, live: &[Value], config: &[Value]) 
         list.iter().map(|v| element(rule, item, v)).collect()
     };
     let (lefts, rights) = (name(live), name(config));
-    let places: BTreeMap<&Option<CompactString>, usize> =
-        lefts.iter().enumerate().rev().map(|(i, name)| (name, i)).collect();
+    let mut places: BTreeMap<&Option<CompactString>, Option<&Value>> = BTreeMap::new();
+    for (left, old) in lefts.iter().zip(live) {
+        // What is there twice is replaced.
+        places.entry(left).and_modify(|one| *one = None).or_insert(Some(old));
+    }
     let given: BTreeSet<&Option<CompactString>> = rights.iter().collect();
     let mut next_shared = rights.iter().filter(|r| places.contains_key(r)).peekable();
     let merged = |r: usize| match places.get(&rights[r]) {
-        Some(l) => merge(kind_of(item), Some(&live[*l]), &config[r]),
+        Some(old) => merge(kind_of(item), *old, &config[r]),
         None => config[r].clone(),
     };
     let (mut l, mut r) = (0, 0);

@@ -68,21 +68,19 @@ impl Api {
             let candidate = self.prepare(request, new, track).await?;
             if dry_run {
                 if self.exists(resource, &candidate).await? {
-                    return Err(taken(resource, &candidate));
+                    return Err(taken(resource, &candidate, None));
                 }
                 // Shows what it would get; nothing is claimed.
                 let mut shown = candidate;
                 hooks::on_write(self, resource, &mut shown, None).await?;
                 return Ok(Entry::new(&super::commit::stored_bytes(resource, &shown), 0));
             }
-            let conflict = taken(resource, &candidate);
-            match self.store_new(resource, candidate).await? {
-                Some(entry) => return Ok(entry),
-                None if generated => {}
-                None => return Err(conflict),
+            match self.store_new(resource, candidate).await {
+                Err(ApiError::GeneratedNameTaken { .. }) if generated => {}
+                done => return done,
             }
         }
-        Err(taken(resource, &object))
+        Err(taken(resource, &object, None))
     }
 
     async fn exists(&self, resource: &Resource, object: &Value) -> Result<bool, ApiError> {
@@ -90,12 +88,12 @@ impl Api {
         Ok(self.find(resource, namespace, name).await?.is_some())
     }
 
-    /// Stores a checked new object with its claims; `None` when the name is taken.
+    /// Stores a checked new object with its claims.
     async fn store_new(
         &self,
         resource: &Resource,
         mut object: Value,
-    ) -> Result<Option<std::sync::Arc<Entry>>, ApiError> {
+    ) -> Result<std::sync::Arc<Entry>, ApiError> {
         // As it was before anything was chosen for it.
         let blank = (hooks::chooses(resource) || resource.form.is_some()).then(|| object.clone());
         let mut turn = None;
@@ -103,8 +101,10 @@ impl Api {
             let claims = hooks::on_write(self, resource, &mut object, None).await?;
             let ready = self.ready(resource, object).await?;
             match self.put(resource, &ready, 0, claims).await? {
-                Committed::Done(entry) => return Ok(Some(entry)),
-                Committed::Changed(_) => return Ok(None),
+                Committed::Done(entry) => return Ok(entry),
+                Committed::Changed(by) => {
+                    return Err(taken(resource, &ready.object(resource), by.as_deref()));
+                }
                 // Somebody else took it: look again when we can see that.
                 Committed::ClaimTaken => {
                     object = blank.clone().unwrap_or_else(|| ready.object(resource));
@@ -200,11 +200,12 @@ impl Track<'_> {
     }
 }
 
-fn taken(resource: &Resource, object: &Value) -> ApiError {
+fn taken(resource: &Resource, object: &Value, by: Option<&Entry>) -> ApiError {
     let name = api::meta::name(object).to_owned();
     let resource = resource.resource_name();
     if api::meta::generate_name(object).is_empty() {
-        return ApiError::AlreadyExists { resource, name };
+        let going = by.is_some_and(|by| api::meta::deletion_timestamp(&by.parse()).is_some());
+        return ApiError::AlreadyExists { resource, name, going };
     }
     ApiError::GeneratedNameTaken { resource, name }
 }

@@ -83,8 +83,7 @@ impl Api {
             }
             Ok(Change::to(disrupted(old, &now)))
         };
-        let track = Track::Update(options);
-        let marked = self.modify(&status, change, &track, options.dry_run).await?;
+        let marked = self.modify(&status, change, &Track::None, options.dry_run).await?;
         if let Outcome::Object { object, .. } = marked
             && delete.version.is_some()
             && !options.dry_run

@@ -32,10 +32,11 @@ pub(crate) async fn shown(
     mut entries: Vec<Arc<Entry>>,
 ) -> Result<Vec<Arc<Entry>>, ApiError> {
     let Some(form) = &resource.form else { return Ok(entries) };
-    let mut left = Vec::new();
+    let (mut left, version) = (Vec::new(), resource.api_version());
     for (at, entry) in entries.iter_mut().enumerate() {
         match entry.form(&form.id) {
             Some(known) => *entry = known,
+            None if !form.fills && entry.revision >= form.since && entry.is_of(&version) => {}
             None => left.push(at),
         }
     }
@@ -43,12 +44,12 @@ pub(crate) async fn shown(
         return Ok(entries);
     }
     let stored: Vec<Value> = left.iter().map(|at| entries[*at].parse()).collect();
-    let version = resource.api_version();
     let converted = convert(cache, resource, form, &version, stored.clone()).await?;
     for ((at, stored), mut object) in left.into_iter().zip(stored).zip(converted) {
         let entry = &mut entries[at];
-        // Not what is newer: a watch outlives the schema that it began with.
-        if entry.revision < form.since
+        // What is newer only by the latest schema: a watch outlives the schema that it began with.
+        if (entry.revision < form.since
+            || (!entry.is_of(&version) && latest(cache, resource, form)))
             && let Ok(known) = api::codec::conform(object.clone(), &resource.schema)
         {
             object = known.value;
@@ -63,6 +64,13 @@ pub(crate) async fn shown(
         }
     }
     Ok(entries)
+}
+
+/// Whether the definition still says what `form` was made of.
+fn latest(cache: &Cache, resource: &Resource, form: &Form) -> bool {
+    let name = format!("{}.{}", resource.plural, resource.group);
+    let found = cache.shelf(crate::custom::SHELF).get(&name);
+    found.is_some_and(|definition| api::meta::generation(&definition.tree()) == form.generation)
 }
 
 /// Objects in another version of their resource.

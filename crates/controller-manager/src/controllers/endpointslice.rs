@@ -121,9 +121,11 @@ impl Controller for EndpointSlices {
         form.metadata.annotations =
             triggered(seen).map(|at| BTreeMap::from([(TRIGGER_TIME.to_owned(), at)]));
         let mut plan = settle(&seen.slices, wanted.collect(), &form);
-        if service.metadata.deletion_timestamp.is_some() {
+        let creates = plan.actions.iter().any(|action| matches!(action.op, Op::Create { .. }));
+        if creates && service.metadata.deletion_timestamp.is_some() {
             // It serves until it is gone, but new slices would only be collected again.
-            plan.actions.retain(|action| !matches!(action.op, Op::Create { .. }));
+            plan.actions
+                .retain(|action| !matches!(action.op, Op::Create { .. } | Op::Delete { .. }));
         }
         plan
     }

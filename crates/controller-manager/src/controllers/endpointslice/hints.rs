@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use api::quantity::Quantity;
 use client::cache::Changed;
 use client::{Cache, Key};
-use k8s_openapi::api::core::v1::{Node, Service};
+use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointHints, ForNode, ForZone};
 
 use super::ZONE;
@@ -76,7 +76,8 @@ pub(super) fn zones(cache: &Cache, service: &Service) -> BTreeMap<String, i64> {
 /// A node whose weight or zone changes wakes the Services to which that matters.
 pub(super) fn services_of(cache: &Cache, changed: &Changed<'_>) -> Vec<Key> {
     let (old, new) = (changed.old_as::<Node>(), changed.new_as::<Node>());
-    let moved = old.map(zone_of) != new.map(zone_of);
+    let moved = old.map(zone_of) != new.map(zone_of)
+        && !cache.find::<Pod>("node", &changed.key.name).is_empty();
     let weighs = old.and_then(weight) != new.and_then(weight);
     if !moved && !weighs {
         return Vec::new();
