@@ -373,16 +373,21 @@ fn records(
         let target = target.trim_end_matches('.').to_ascii_lowercase();
         if target.is_empty() { BTreeSet::new() } else { [(own, Some(Data::Cname(target)))].into() }
     } else if spec.cluster_ip.as_deref() == Some("None") {
-        headless(&own, slices)
+        of_endpoints(&own, slices, true)
     } else {
-        with_address(&own, spec)
+        let mut found = with_address(&own, spec);
+        found.extend(of_endpoints(&own, slices, false));
+        found
     };
     found.into_iter().collect()
 }
 
-fn service_port(port: &str, protocol: Option<&str>, own: &str) -> String {
+/// The names that have a port's record: its own, and the Service's, by which peers find each other.
+fn port_names(port: Option<&str>, protocol: Option<&str>, own: &str) -> Vec<String> {
     let protocol = protocol.unwrap_or("TCP").to_ascii_lowercase();
-    format!("_{}._{protocol}.{own}", port.to_ascii_lowercase())
+    let port = port.filter(|name| !name.is_empty()).map(str::to_ascii_lowercase);
+    let named = port.map(|port| format!("_{port}._{protocol}.{own}"));
+    named.into_iter().chain([own.to_owned()]).collect()
 }
 
 fn with_address(own: &str, spec: &ServiceSpec) -> BTreeSet<(String, Option<Data>)> {
@@ -398,10 +403,9 @@ fn with_address(own: &str, spec: &ServiceSpec) -> BTreeSet<(String, Option<Data>
         found.insert((reverse(ip), Some(Data::Ptr(own.to_owned()))));
     }
     for port in spec.ports.iter().flatten() {
-        let named = port.name.as_deref().filter(|name| !name.is_empty());
-        if let (Some(name), Ok(number)) = (named, u16::try_from(port.port)) {
-            let srv = Data::Srv { port: number, target: own.to_owned() };
-            found.insert((service_port(name, port.protocol.as_deref(), own), Some(srv)));
+        let Ok(number) = u16::try_from(port.port) else { continue };
+        for name in port_names(port.name.as_deref(), port.protocol.as_deref(), own) {
+            found.insert((name, Some(Data::Srv { port: number, target: own.to_owned() })));
         }
     }
     found
@@ -411,27 +415,34 @@ fn ready(endpoint: &Endpoint) -> bool {
     endpoint.conditions.as_ref().and_then(|c| c.ready).unwrap_or(true)
 }
 
-fn headless(own: &str, slices: &[&EndpointSlice]) -> BTreeSet<(String, Option<Data>)> {
+/// What ready endpoints bring; only their host names unless the Service is `headless`.
+fn of_endpoints(
+    own: &str,
+    slices: &[&EndpointSlice],
+    headless: bool,
+) -> BTreeSet<(String, Option<Data>)> {
     let mut found = BTreeSet::new();
     for slice in slices {
-        for endpoint in slice.endpoints.iter().flatten().filter(|e| ready(e)) {
+        let all = slice.endpoints.iter().flatten();
+        for endpoint in all.filter(|e| ready(e) && (headless || e.hostname.is_some())) {
             let ip = endpoint.addresses.first().and_then(|a| a.parse::<IpAddr>().ok());
             let Some(ip) = ip else { continue };
             let hostname = endpoint.hostname.as_deref().filter(|name| !name.is_empty());
             let label = hostname
                 .map_or_else(|| ip.to_string().replace(['.', ':'], "-"), str::to_ascii_lowercase);
             let target = format!("{label}.{own}");
-            found.insert((own.to_owned(), Some(address(ip))));
             found.insert((target.clone(), Some(address(ip))));
             if hostname.is_some() {
                 found.insert((reverse(ip), Some(Data::Ptr(target.clone()))));
             }
+            if !headless {
+                continue;
+            }
+            found.insert((own.to_owned(), Some(address(ip))));
             for port in slice.ports.iter().flatten() {
-                let named = port.name.as_deref().filter(|name| !name.is_empty());
-                let number = port.port.and_then(|p| u16::try_from(p).ok());
-                if let (Some(name), Some(number)) = (named, number) {
-                    let srv = Data::Srv { port: number, target: target.clone() };
-                    found.insert((service_port(name, port.protocol.as_deref(), own), Some(srv)));
+                let Some(number) = port.port.and_then(|p| u16::try_from(p).ok()) else { continue };
+                for name in port_names(port.name.as_deref(), port.protocol.as_deref(), own) {
+                    found.insert((name, Some(Data::Srv { port: number, target: target.clone() })));
                 }
             }
         }

@@ -13,6 +13,9 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 
+/// In place of a host, for a certificate that names none: it is shown where no other fits.
+const ANY: &str = "*";
+
 /// Certificates by host, as Ingresses write it. Clones share them; a new set is used from the next connection on.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Certificates(Arc<ArcSwap<HashMap<String, Arc<CertifiedKey>>>>);
@@ -32,6 +35,9 @@ impl Certificates {
                 };
                 let Some(secret) = secrets.iter().find(named) else { continue };
                 match certified(secret) {
+                    Ok(key) if tls.hosts.as_ref().is_none_or(Vec::is_empty) => {
+                        hosts.insert(ANY.to_owned(), key);
+                    }
                     Ok(key) => {
                         let named = tls.hosts.iter().flatten().map(|host| host.to_lowercase());
                         hosts.extend(named.map(|host| (host, key.clone())));
@@ -66,7 +72,7 @@ impl Certificates {
 
 impl ResolvesServerCert for Certificates {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        self.find(hello.server_name()?)
+        hello.server_name().and_then(|host| self.find(host)).or_else(|| self.find(ANY))
     }
 }
 

@@ -74,7 +74,7 @@ fn named<B>(request: &Request<B>) -> HeaderValue {
 fn without_port(named: &HeaderValue) -> &str {
     let host = named.to_str().unwrap_or_default();
     let end = host.rfind(':').filter(|at| host[at + 1..].bytes().all(|b| b.is_ascii_digit()));
-    &host[..end.unwrap_or(host.len())]
+    host[..end.unwrap_or(host.len())].trim_end_matches('.')
 }
 
 /// Whether a pod could take a path for one outside of the rule that it fits.

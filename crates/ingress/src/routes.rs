@@ -58,10 +58,12 @@ pub struct Routes {
 #[must_use]
 pub fn is_ours(ingress: &Ingress, classes: &[Arc<IngressClass>]) -> bool {
     let annotations = ingress.metadata.annotations.as_ref();
-    if let Some(class) = annotations.and_then(|all| all.get(CLASS_ANNOTATION)) {
-        return class == CLASS;
+    let annotated = annotations.and_then(|all| all.get(CLASS_ANNOTATION));
+    if annotated.is_some_and(|class| class == CLASS) {
+        return true;
     }
-    let Some(name) = ingress.spec.as_ref().and_then(|spec| spec.ingress_class_name.as_ref()) else {
+    let Some(name) = annotated.or_else(|| ingress.spec.as_ref()?.ingress_class_name.as_ref())
+    else {
         return true;
     };
     classes.iter().any(|class| {
@@ -93,7 +95,8 @@ impl World<'_> {
             (None, number) => number == Some(port.port),
         };
         let ports = service.and_then(|service| service.spec.as_ref()?.ports.as_ref());
-        let port = ports.and_then(|ports| ports.iter().find(is));
+        let tcp = |port: &&ServicePort| matches!(port.protocol.as_deref(), None | Some("TCP"));
+        let port = ports.and_then(|ports| ports.iter().filter(tcp).find(is));
         let annotation = |key: &str| ingress.metadata.annotations.as_ref()?.get(key);
         let protocol = port.and_then(|port| port.app_protocol.as_deref()).unwrap_or_default();
         let seconds = annotation(TIMEOUT).and_then(|text| text.parse().ok());
@@ -165,7 +168,9 @@ impl Routes {
         }
         for paths in routes.hosts.values_mut() {
             // Stable: of two that are the same, the first Ingress wins.
-            paths.sort_by_key(|path| (!path.exact, std::cmp::Reverse(path.path.len())));
+            paths.sort_by_key(|Path { exact, path, .. }| {
+                (!exact, std::cmp::Reverse(path.trim_end_matches('/').len()), path.is_empty())
+            });
         }
         routes
     }

@@ -149,6 +149,12 @@ pub fn processes(path: &str) -> io::Result<Vec<i32>> {
 /// Bytes that a group may still take, with what the kernel can take back of it; none without a limit.
 #[must_use]
 pub fn memory_left(path: &str) -> Option<i64> {
+    memory_below(path, None)
+}
+
+/// The same if its limit were so many bytes.
+#[must_use]
+pub fn memory_below(path: &str, bytes: Option<i64>) -> Option<i64> {
     let (below, limit, used, idle) = match is_v2() {
         true => ("", "max", "current", "inactive_file "),
         false => ("memory", "limit_in_bytes", "usage_in_bytes", "total_inactive_file "),
@@ -156,7 +162,8 @@ pub fn memory_left(path: &str) -> Option<i64> {
     let read = |name| std::fs::read_to_string(format!("{MOUNT}/{below}/{path}/memory.{name}")).ok();
     let number = |text: &str| text.trim().parse::<i64>().ok();
     let idle = read("stat")?.lines().find_map(|line| number(line.strip_prefix(idle)?))?;
-    Some((number(&read(limit)?)? - number(&read(used)?)?).saturating_add(idle))
+    let bytes = bytes.or_else(|| number(&read(limit)?))?;
+    Some((bytes - number(&read(used)?)?).saturating_add(idle))
 }
 
 /// The directories of the cgroup at `path`, one in each hierarchy that has it.

@@ -6,6 +6,7 @@
 
 mod grant;
 mod observe;
+mod stop;
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -28,12 +29,11 @@ use crate::image_gc::Images;
 use crate::pins::Pins;
 use crate::pod::evict::Short;
 use crate::pod::probe::Verdicts;
-use crate::pod::spec::{NodeFacts, signal};
+use crate::pod::restart::restarts;
+use crate::pod::spec::NodeFacts;
 use crate::pod::status::{change, resized, status};
 use crate::pod::sync::{Outcome, Step, Why, is_done, sync, sync_orphan, time_left};
-use crate::pod::{
-    Container, End, Local, Role, RuntimePod, State, containers, ephemeral_containers,
-};
+use crate::pod::{End, Local, Role, RuntimePod, State, containers, ephemeral_containers};
 use crate::pressure::Eviction;
 use crate::probes::{Probed, Probes};
 use crate::report::Reporter;
@@ -53,8 +53,6 @@ pub(crate) const REFRESH: Duration = Duration::from_secs(10);
 const ROOM_POLL: Duration = Duration::from_millis(250);
 /// And one that wants to grow.
 const RESIZE_POLL: Duration = Duration::from_secs(2);
-/// Clients, the conformance suite among them, count on a pod being ready right after they have changed its image.
-const CHANGE_PAUSE: Duration = Duration::from_secs(1);
 /// Rounds in a row that may have something to do; more is a fault of ours.
 const ROUNDS_MAX: u32 = 200;
 
@@ -141,6 +139,12 @@ pub(crate) struct Worker {
     messages: HashMap<String, String>,
     /// The last crash of each container that was told of, by name.
     crashes: HashMap<String, String>,
+    /// The pod of the round before.
+    before: Option<Arc<Pod>>,
+    /// What its cgroup was given after its spec last changed.
+    bounds: Option<String>,
+    /// The preStop hooks that were begun, by container id; cancelled when they are over.
+    hooks: HashMap<String, CancellationToken>,
     starter: Starter,
     finished: bool,
     /// It has no volumes any more.
@@ -167,6 +171,9 @@ impl Worker {
             probes,
             messages,
             crashes: HashMap::new(),
+            before: None,
+            bounds: None,
+            hooks: HashMap::new(),
             starter,
             finished: false,
             freed: false,
@@ -226,12 +233,15 @@ impl Worker {
             self.local.evicted = Some(("DeadlineExceeded".to_owned(), text.to_owned()));
             self.tell(&pod, None, "Normal", "DeadlineExceeded", text);
         }
+        self.forgive(&pod);
         self.hold_pulls(&pod, now);
         self.tell_of_crashes(&pod, &seen, now);
         let outcome = sync(&pod, &seen, &self.local, now);
         if outcome.is_over {
             // Its devices are for others from the moment on that its end is known.
             self.release(&pod).await?;
+        } else if outcome.steps.is_empty() && self.local.stopping.is_empty() && seen.running() {
+            self.rebound(&pod);
         }
         self.report(&pod, &seen, now);
         let running = pod.metadata.deletion_timestamp.is_none() && self.local.evicted.is_none();
@@ -347,6 +357,18 @@ impl Worker {
         shared.volumes.forget(&self.uid)
     }
 
+    /// With another image or other resources, a container does not wait for how it fared before.
+    fn forgive(&mut self, pod: &Arc<Pod>) {
+        let Some(before) = self.before.replace(pod.clone()) else { return };
+        let earlier = before.spec.iter().flat_map(containers);
+        for ((_, old), (_, new)) in earlier.zip(pod.spec.iter().flat_map(containers)) {
+            if old.image != new.image || old.resources != new.resources {
+                self.local.backoff.remove(&new.name);
+                self.local.not_before.remove(&new.name);
+            }
+        }
+    }
+
     /// A pull that failed shows as ImagePullBackOff while it waits.
     fn hold_pulls(&mut self, pod: &Pod, now: Timestamp) {
         let mut told = Vec::new();
@@ -372,7 +394,11 @@ impl Worker {
         let held = self.local.backoff.iter().filter_map(|(name, backoff)| {
             let run = seen.latest(name).filter(|run| run.state == State::Exited)?;
             backoff.left(run.finished_at?, now)?;
-            (self.crashes.get(name) != Some(&run.id)).then(|| (name.clone(), run.id.clone()))
+            let spec = pod.spec.as_ref().filter(|_| run.stopped_for != Some(Why::Ending))?;
+            let (role, container) = find(pod, name)?;
+            let is_news = self.crashes.get(name) != Some(&run.id);
+            (is_news && restarts(spec, role, &container, run))
+                .then(|| (name.clone(), run.id.clone()))
         });
         for (name, id) in held.collect::<Vec<_>>() {
             let (namespace, of) = (crate::pod::namespace(pod), crate::pod::name(pod));
@@ -497,80 +523,6 @@ impl Worker {
         }
     }
 
-    fn stop_one(
-        &mut self,
-        pod: &Arc<Pod>,
-        seen: &RuntimePod,
-        id: String,
-        name: &str,
-        grace_s: i64,
-        why: Why,
-    ) {
-        let text = match why {
-            Why::Ending | Why::Sandbox | Why::Anew => format!("Stopping container {name}"),
-            Why::Liveness => format!("Container {name} failed liveness probe, will be restarted"),
-            Why::Startup => format!("Container {name} failed startup probe, will be restarted"),
-            Why::Changed => format!("Container {name} definition changed, will be restarted"),
-            Why::Resized => format!("Container {name} resize requires restart"),
-        };
-        self.local.stopped_for.insert(id.clone(), why);
-        let sooner = self.local.stopping.contains_key(&id);
-        if !sooner {
-            self.tell(pod, Some(name), "Normal", "Killing", text);
-        }
-        let run: Option<Container> = seen.containers.iter().find(|c| c.id == id).cloned();
-        let ip = seen.sandboxes.first().and_then(|s| s.ips.first().cloned());
-        let hook = find(pod, name)
-            .filter(|_| !sooner && why != Why::Anew)
-            .filter(|(_, c)| c.lifecycle.as_ref().is_some_and(|l| l.pre_stop.is_some()))
-            .zip(run)
-            .map(|((_, container), run)| {
-                let ip = ip.or_else(|| self.shared.node.ips.first().cloned()).unwrap_or_default();
-                (container, run.id, ip, self.reference(pod, Some(name)))
-            });
-        self.stop(seen, id, Duration::from_secs(u64::try_from(grace_s).unwrap_or(0)), hook);
-    }
-
-    /// Ends a container beside us: its hook, then its process, all within `grace`.
-    fn stop(&mut self, seen: &RuntimePod, id: String, grace: Duration, hook: Option<Hook>) {
-        let run = seen.containers.iter().find(|run| run.id == id);
-        let signal = run.and_then(|run| signal(&run.stop_signal));
-        let shared = self.shared.clone();
-        let now = shared.ctx.clock.now();
-        let end =
-            SignedDuration::try_from(grace).ok().and_then(|grace| now.checked_add(grace).ok());
-        self.local.stopping.insert(id.clone(), end.unwrap_or(now));
-        let inbox = self.inbox.clone();
-        let tasks = shared.ctx.tasks.clone();
-        let is_changed = self.local.stopped_for.get(&id) == Some(&Why::Changed);
-        // The next agent begins it anew.
-        let shutdown = shared.ctx.shutdown.clone();
-        let stop = async move {
-            if is_changed {
-                tokio::time::sleep(CHANGE_PAUSE).await;
-            }
-            let begun = shared.ctx.clock.monotonic();
-            if let Some((container, run, ip, about)) = hook {
-                pre_stop(&shared, &container, &run, &ip, grace, about).await;
-            }
-            let left = grace.saturating_sub(shared.ctx.clock.monotonic().saturating_sub(begun));
-            // Whatever time the hook took, the process gets a moment of its own.
-            let left = if grace.is_zero() { left } else { left.max(Duration::from_secs(2)) };
-            let stopped = match signal {
-                Some(signal) => shared.runtime.stop_by(&id, signal, left).await,
-                None => shared.runtime.stop_container(&id, left).await,
-            };
-            if let Err(error) = stopped {
-                tracing::warn!(container = id, %error, "container not stopped");
-            }
-            inbox.stopped.lock().push(id);
-            inbox.wake.notify_one();
-        };
-        tasks.job(async move {
-            shutdown.run_until_cancelled(stop).await.unwrap_or(());
-        });
-    }
-
     /// Tells the API server that nothing of a deleted pod runs any more.
     async fn finish(&mut self, pod: &Pod) -> Result<(), Error> {
         if let Err(error) = self.shared.volumes.remove(&self.uid).await {
@@ -603,10 +555,6 @@ impl Worker {
         }
     }
 
-    fn reference(&self, pod: &Pod, container: Option<&str>) -> ObjectReference {
-        about(pod, container)
-    }
-
     fn tell(
         &self,
         pod: &Pod,
@@ -618,8 +566,6 @@ impl Worker {
         self.shared.events.record(about(pod, container), severity, reason, text);
     }
 }
-
-type Hook = (ContainerSpec, String, String, ObjectReference);
 
 async fn pre_stop(
     shared: &Shared,

@@ -234,7 +234,7 @@ fn ready(endpoint: &Endpoint) -> bool {
 fn serving_while_terminating(endpoint: &Endpoint) -> bool {
     let conditions = endpoint.conditions.as_ref();
     conditions.and_then(|c| c.terminating) == Some(true)
-        && conditions.and_then(|c| c.serving) == Some(true)
+        && conditions.and_then(|c| c.serving) != Some(false)
 }
 
 /// An endpoint of a Service port, as it can be reached.

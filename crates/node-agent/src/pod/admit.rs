@@ -289,12 +289,11 @@ fn forbidden_sysctl(pod: &Pod, spec: &PodSpec, node: &NodeFacts) -> Option<Strin
 /// The status is the agent's memory of that: it survives its restarts.
 #[must_use]
 pub fn as_given(pod: &Pod) -> Option<Pod> {
-    let status = pod.status.as_ref()?;
+    let status = pod.status.as_ref().filter(|_| holds(pod))?;
     let lists = [&status.container_statuses, &status.init_container_statuses];
     let given = |container: &Container| -> Option<ResourceRequirements> {
         let named = |s: &&ContainerStatus| s.name == container.name;
         let status = lists.into_iter().flatten().flatten().find(named)?;
-        status.state.as_ref()?.running.as_ref()?;
         let given = status.resources.clone()?;
         (!same(Some(&given), container.resources.as_ref())).then_some(given)
     };

@@ -279,7 +279,7 @@ fn formatted_map(map: Option<&BTreeMap<String, String>>) -> String {
 }
 
 /// A request or limit of a container by the downward API, in units of the divisor, rounded up.
-/// Limits that are not set are what the node has. None when there is no such container or resource.
+/// Limits that are not set are the pod's, or what the node has. None when there is no such container or resource.
 #[must_use]
 pub fn resource_field(
     pod: &Pod,
@@ -306,8 +306,10 @@ pub fn resource_field(
         "ephemeral-storage" => Quantity::of(disk),
         _ => Quantity::ZERO,
     };
+    let limit = |list| of(list).filter(|q| !q.is_zero());
+    let of_pod = limit(spec.resources.clone().and_then(|whole| whole.limits));
     let value = match list {
-        "limits" => of(resources.limits).filter(|q| !q.is_zero()).unwrap_or(of_node),
+        "limits" => limit(resources.limits).or(of_pod).unwrap_or(of_node),
         "requests" => of(resources.requests).unwrap_or(Quantity::ZERO),
         _ => return None,
     };

@@ -138,8 +138,11 @@ fn cpu_quota(milli: i64) -> i64 {
     (milli.saturating_mul(CPU_PERIOD_US) / 1000).max(CPU_QUOTA_LEAST_US)
 }
 
-fn oom_score_adj(qos: Qos, memory_request: i64, node_memory: i64) -> i64 {
-    match qos {
+fn oom_score_adj(spec: &PodSpec, memory_request: i64, node_memory: i64) -> i64 {
+    if spec.priority_class_name.as_deref() == Some("system-node-critical") {
+        return -997;
+    }
+    match qos(spec) {
         Qos::Guaranteed => -997,
         Qos::BestEffort => 1000,
         Qos::Burstable => {
@@ -161,13 +164,17 @@ pub fn limits(spec: &PodSpec, container: &Container, node_memory: i64) -> Limits
     let cpu = quantity(requests, "cpu").map(Quantity::milli_value).or(own_limit);
     let memory = quantity(requests, "memory").or_else(|| quantity(limits, "memory"));
     let memory = memory.map_or(0, Quantity::value);
+    // A sidecar is not the first of its pod to be killed.
+    let asked = |c: &Container| quantity(parts(c).0, "memory").map_or(0, Quantity::value);
+    let is_sidecar = super::init_role(container) == Role::Sidecar;
+    let least = spec.containers.iter().map(asked).min().filter(|_| is_sidecar).unwrap_or(0);
     Limits {
         cpu_period_us: if cpu_limit.is_some() { CPU_PERIOD_US } else { 0 },
         cpu_quota_us: cpu_limit.map_or(0, cpu_quota),
         cpu_shares: cpu_shares(cpu.unwrap_or(0)),
         memory_bytes: limit("memory").map_or(0, Quantity::value),
         memory_request_bytes: memory,
-        oom_score_adj: oom_score_adj(qos(spec), memory, node_memory),
+        oom_score_adj: oom_score_adj(spec, memory.max(least), node_memory),
         ..Limits::default()
     }
 }
@@ -392,5 +399,14 @@ mod tests {
         assert_eq!((limits.cpu_shares, limits.memory_bytes), (256, 2 << 30));
         assert_eq!(limits.oom_score_adj, 875);
         assert_eq!(cgroup("kubepods", &spec, "u"), "/kubepods/burstable/podu");
+    }
+
+    #[test]
+    fn sidecars_and_what_the_node_needs_are_not_killed_first() {
+        let mut spec = spec(&[("memory", "1Gi")], &[]);
+        let side = Container { restart_policy: Some("Always".into()), ..Default::default() };
+        assert_eq!(limits(&spec, &side, 8 << 30).oom_score_adj, 875);
+        spec.priority_class_name = Some("system-node-critical".into());
+        assert_eq!(limits(&spec, &side, 8 << 30).oom_score_adj, -997);
     }
 }

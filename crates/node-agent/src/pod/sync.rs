@@ -418,7 +418,12 @@ impl Progress<'_> {
 
     /// Starts a container, unless it must not be or must wait.
     fn start(&mut self, role: Role, container: &ContainerSpec, run: Option<&Container>) {
-        if let Some(run) = run.filter(|run| run.state == State::Exited)
+        let latest = self.seen.latest(&container.name);
+        // An app's work stays done in a new sandbox, unless it was cut short for that.
+        let earlier = latest.filter(|run| {
+            role == Role::App && self.anew.counts(run) && run.stopped_for != Some(Why::Sandbox)
+        });
+        if let Some(run) = run.or(earlier).filter(|run| run.state == State::Exited)
             && !restarts(self.spec, role, container, run)
         {
             return;
@@ -433,7 +438,6 @@ impl Progress<'_> {
         if let Some(wait) = backoff.zip(crashed).and_then(|(b, at)| b.left(at, self.now)) {
             return self.outcome.soonest(wait);
         }
-        let latest = self.seen.latest(&container.name);
         self.outcome.steps.push(Step::Start {
             name: container.name.clone(),
             attempt: latest.map_or(0, |run| run.attempt.saturating_add(1)),
@@ -717,5 +721,13 @@ mod tests {
             }
             assert_eq!(steps(&pod, &runs, &Local::default()), next, "second {second}");
         }
+    }
+
+    #[test]
+    fn what_has_succeeded_is_not_repeated_in_a_new_sandbox() {
+        let mut runs = seen(vec![run("x", State::Exited, 0, 0), run("y", State::Exited, 137, 0)]);
+        runs.sandboxes[0].id = "new".into();
+        let pod = pod(&[], &["x", "y"], "OnFailure");
+        assert_eq!(steps(&pod, &runs, &Local::default()), "start y 1");
     }
 }

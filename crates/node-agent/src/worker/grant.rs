@@ -249,12 +249,11 @@ impl Worker {
         let spec = pod.spec.clone().unwrap_or_default();
         let Some((_, container)) = find(pod, name) else { return Ok(()) };
         let wanted = resources::granted(&spec, &container, &self.shared.node);
-        // The pod must be at least as large as its containers, before and after: the first of these may be refused.
-        let _still_larger = self.bound(pod);
         let resized = async {
             self.fits(id, name, wanted.memory_bytes).await?;
-            self.shared.runtime.resize(id, &wanted).await?;
-            self.bound(pod).map_err(|e| refused(e.to_string()))
+            // The pod must be at least as large as its containers: while any has yet to shrink, this may be refused.
+            let _still_larger = self.bound(pod);
+            self.shared.runtime.resize(id, &wanted).await
         };
         let resized = resized.await;
         match resized {
@@ -286,6 +285,18 @@ impl Worker {
         }
     }
 
+    /// Gives a pod whose spec has changed its own limits, once its containers have theirs.
+    pub(super) fn rebound(&mut self, pod: &Pod) {
+        let changed = pod.spec.as_ref().filter(|_| pod.metadata.generation > Some(1));
+        let wanted = changed.map(|spec| resources::pod_limits(spec).text());
+        if wanted != self.bounds {
+            match self.bound(pod) {
+                Ok(()) => self.bounds = wanted,
+                Err(error) => self.tell(pod, None, "Warning", "ResizeError", error.to_string()),
+            }
+        }
+    }
+
     /// Makes the pod's cgroup, or gives it other limits.
     pub(super) fn bound(&self, pod: &Pod) -> std::io::Result<()> {
         let spec = pod.spec.clone().unwrap_or_default();
@@ -300,6 +311,11 @@ impl Worker {
             ..self.shared.spared(pod)
         };
         self.shared.weigh()?;
+        // Unified cgroups do not refuse that: they kill.
+        let left = limits.memory_bytes.and_then(|bytes| cgroup::memory_below(&path, Some(bytes)));
+        if left.is_some_and(i64::is_negative) {
+            return Err(std::io::Error::other("the pod uses more memory than its new limit"));
+        }
         cgroup::make(&path, &limits)
     }
 }

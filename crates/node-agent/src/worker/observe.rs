@@ -57,6 +57,7 @@ impl Worker {
                 run.message.clone_from(message);
             }
         }
+        self.hooks.retain(|id, _| seen.containers.iter().any(|run| run.id == *id));
         self.messages.retain(|id, _| seen.containers.iter().any(|run| run.id == *id));
         Ok(seen)
     }

@@ -53,6 +53,10 @@ fn add_fronts<'a, A: Family>(
         &chain,
         on(List::InsidersOnly).chain(outsider()).chain(of_another(SOURCE)).chain(unheard),
     );
+    // The loopback address has no node ports: no answer would come from a pod, and the client would wait.
+    let loopback = within(destination::<A>, A::LOOPBACK, false).into_iter();
+    let back = [policies::verdict(policies::RETURN.cast_unsigned())];
+    add_rule(batch, &chain, loopback.chain(on(List::Marked)).chain(back));
     add_rule(batch, &chain, on(List::Marked).chain(set_mark()));
     add_rule(batch, &chain, on(List::MarkedOutsiders).chain(outsider()).chain(set_mark()));
     add_rule(batch, &chain, verdict_of::<A>(addresses, true));

@@ -120,10 +120,7 @@ impl Look<'_> {
             return waiting(&held.reason, &held.message);
         }
         let has_init = self.spec.init_containers.as_ref().is_some_and(|list| !list.is_empty());
-        waiting(
-            if has_init && !self.initialized() { "PodInitializing" } else { "ContainerCreating" },
-            "",
-        )
+        waiting(if has_init { "PodInitializing" } else { "ContainerCreating" }, "")
     }
 
     /// Whether a running container has yet to get the resources that it is given now.

@@ -1,0 +1,71 @@
+let quick terminationGracePeriodSeconds: 0
+let a metadata: {name: a}
+let sh image: "sh:1"
+let idle $sh, args: [-c, sleep 999]
+let ready {status: {conditions: [{type: Ready, status: "True"}, "..."]}}
+let noting $sh, workingDir: /v, volumeMounts: [{name: v, mountPath: /v}]
+let volume volumes: [{name: v, emptyDir: {}}]
+
+## A container without a limit is told its pod's; a missing source is waited for
+POST pods {$a, spec: {restartPolicy: Never, resources: {limits: {memory: 64Mi}}, containers: [{name: c, $sh, args: [-c, "echo $(P_k) $(M)"],
+  envFrom: [{prefix: P_, configMapRef: {name: a}}],
+  env: [{name: M, valueFrom: {resourceFieldRef: {resource: limits.memory, divisor: 1Mi}}}]}]}}
+soon GET pods/a -> 200 {status: {containerStatuses: [{state: {waiting: {reason: CreateContainerConfigError}}}]}}
+POST configmaps {$a, data: {k: v}}
+soon GET pods/a -> 200 {status: {phase: Succeeded}}
+GET pods/a/log -> 200 v 64
+
+## A pod is resized though none of its containers is
+POST pods {$a, spec: {$quick, resources: {limits: {memory: 64Mi}}, containers: [{name: c, $idle, resources: {limits: {memory: 32Mi}}}]}}
+  -> 201 {metadata: {uid: "=>uid"}}
+soon GET pods/a -> 200 $ready
+STRATEGIC pods/a/resize {spec: {resources: {limits: {memory: 128Mi}}}}
+soon GET pods/a -> 200 {status: {observedGeneration: 2, resources: {limits: {memory: 128Mi}}}}
+RUN find /sys/fs/cgroup -path '*/pod$uid/memory.max' -o -path '*/pod$uid/memory.limit_in_bytes' | xargs cat -> 0 "~134217728"
+
+## Containers shrink together to less than one of them had
+let large resources: {requests: {cpu: 10m}, limits: {cpu: 900m}}
+let small resources: {limits: {cpu: 200m}}
+POST pods {$a, spec: {$quick, containers: [{name: c, $idle, $large}, {name: d, $idle, $large}]}}
+soon GET pods/a -> 200 $ready
+STRATEGIC pods/a/resize {spec: {containers: [{name: c, $small}, {name: d, $small}]}}
+soon GET pods/a -> 200 {status: {conditions: "!~PodResize", containerStatuses: [{$small}, {$small}]}}
+
+## Restarts for other resources are no crashes
+POST pods {$a, spec: {$quick, containers: [{name: c, $idle, resources: {limits: {memory: 32Mi}},
+  resizePolicy: [{resourceName: memory, restartPolicy: RestartContainer}]}]}}
+soon GET pods/a -> 200 $ready
+STRATEGIC pods/a/resize {spec: {containers: [{name: c, resources: {limits: {memory: 48Mi}}}]}}
+soon GET pods/a -> 200 {status: {containerStatuses: [{restartCount: 1, ready: true}]}}
+STRATEGIC pods/a/resize {spec: {containers: [{name: c, resources: {limits: {memory: 64Mi}}}]}}
+soon GET pods/a -> 200 {status: {observedGeneration: 3, containerStatuses: [{restartCount: 2, resources: {limits: {memory: 64Mi}}}]}}
+GET events -> 200 "!~BackOff"
+
+## Who succeeds at the second try is not said to wait for a third, and keeps its address
+POST pods {$a, spec: {$volume, restartPolicy: OnFailure, containers: [{name: c, $noting, args: [-c, "! mkdir once"]}]}}
+soon GET pods/a -> 200 {status: {phase: Succeeded, podIP: "=>ip", containerStatuses: [{restartCount: 1}]}}
+still GET events -> 200 "!~BackOff"
+GET pods/a -> 200 {status: {podIP: $ip}}
+
+## A sidecar's hook does not wait for the others to end
+POST pods {metadata: {name: a, finalizers: [a.b/c]}, spec: {$volume,
+  initContainers: [{name: s, restartPolicy: Always, $noting, args: [-c, "trap exit TERM; sleep 999 & wait"],
+  lifecycle: {preStop: {exec: {command: [/sh, -c, touch drained]}}}}],
+  containers: [{name: c, $noting, args: [-c, "until test -e drained; do sleep 0.2; done"]}]}}
+soon GET pods/a -> 200 $ready
+DELETE pods/a
+soon GET pods/a -> 200 {status: {initContainerStatuses: [{state: {terminated: {}}}]}}
+PATCH pods/a {metadata: {finalizers: null}} -> 200 {status: {phase: Succeeded}}
+
+## An init container that takes too much memory fails its pod
+POST pods {$a, spec: {restartPolicy: Never, containers: [{name: c, $idle}],
+  initContainers: [{name: i, $sh, args: [-c, "sleep 1; exec dd if=/dev/zero of=/dev/null bs=200M"], resources: {limits: {memory: 32Mi}}}]}}
+soon GET pods/a -> 200 {status: {phase: Failed, conditions: [{type: Initialized, message: "~incomplete status: [i]"}, "..."],
+  initContainerStatuses: [{state: {terminated: {exitCode: 137}}}], containerStatuses: [{state: {waiting: {reason: PodInitializing}}}]}}
+
+## A pod that is deleted before it began has failed
+POST pods {metadata: {name: a, finalizers: [a.b/c]}, spec: {hostNetwork: true, containers: [{name: c, image: x, imagePullPolicy: Never}]}}
+soon GET pods/a -> 200 {status: {hostIP: "=>ip", containerStatuses: [{state: {waiting: {reason: ErrImageNeverPull}}}]}}
+DELETE pods/a
+soon GET pods/a -> 200 {status: {phase: Failed, podIP: $ip, containerStatuses: [{state: {terminated: {reason: ContainerStatusUnknown}}}]}}
+PATCH pods/a {metadata: {finalizers: null}}
