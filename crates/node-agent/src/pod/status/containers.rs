@@ -10,6 +10,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use super::{Look, restarts};
 use crate::pod::resources::limits;
 use crate::pod::spec::{NodeFacts, recursive, stop_signal};
+use crate::pod::sync::Why;
 use crate::pod::{Container, Role, State, name, namespace, uid};
 
 const SCHEME: &str = "containerd://";
@@ -96,7 +97,7 @@ impl Look<'_> {
     fn comes_back(&self, role: Role, container: &ContainerSpec, run: &Container) -> bool {
         let leaving =
             self.pod.metadata.deletion_timestamp.is_some() || self.local.evicted.is_some();
-        let ended = self.phase_is_final();
+        let ended = self.phase_is_final() || run.stopped_for == Some(Why::Ending);
         !leaving && !ended && (!self.anew.counts(run) || restarts(self.spec, role, container, run))
     }
 
