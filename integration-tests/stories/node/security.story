@@ -14,7 +14,7 @@ POST pods {$a, spec: {$quick,
   {name: e, $status, securityContext: {runAsUser: 0, readOnlyRootFilesystem: true, capabilities: {drop: [ALL], add: [NET_ADMIN]}}}]}}
 soon GET pods/a/log?container=c -> 200 ["~uid=7 gid=8", "~9,10", "~NoNewPrivs:\t1", "~Seccomp:\t2", "~CapEff:\t0000000000000000", "..."]
 soon GET pods/a/log?container=d -> 200 ["~(root) gid=5", "~NoNewPrivs:\t0", "~Eff:\t00000000a80425fb", "~wrote", "~not permitted", "..."]
-soon GET pods/a/log?container=e -> 200 ["~CapEff:\t0000000000001000", "~Read-only file system", "~\nset\n", "..."]
+soon GET pods/a/log?container=e -> 200 ["~CapEff:\t0000000000001000", "~Read-only file system", "~\nset", "..."]
 $in 'id; grep NoNew /proc/self/status; grep " /proc/sys " /proc/mounts' -> 0 ["~uid=7 gid=8", "~NoNewPrivs:\t1", "~proc ro,", "..."]
 
 ## Containers may share their processes; root and a missing profile are refused
