@@ -236,7 +236,7 @@ impl Bench {
 
 /// From the call that changes a Service until the DNS server answers accordingly.
 fn names(bench: &mut Bench) {
-    bench.apart.start_as("dns", "dns", &["listen=127.0.0.1:53"]).unwrap();
+    bench.apart.start_as("dns", "dns", &["listen=127.0.0.1:53", "publish=false"]).unwrap();
     let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     socket.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
     let lag = |n: usize| {

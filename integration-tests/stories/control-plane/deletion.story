@@ -73,6 +73,14 @@ soon GET secrets/c -> 200 {metadata: {ownerReferences: [{name: b}]}}
 DELETE configmaps/b
 soon GET secrets/c -> 404
 
+## A deletion of one version may take the last finalizer away
+POST configmaps {metadata: {name: a}} -> $made
+POST secrets {metadata: {name: b, finalizers: [a.io/b], ownerReferences: [{$map, name: a, uid: $uid, blockOwnerDeletion: true}]}}
+still GET secrets/b
+DELETE configmaps/a {propagationPolicy: Foreground} -> 200 {metadata: {resourceVersion: "=>version"}}
+DELETE configmaps/a {propagationPolicy: Background, preconditions: {resourceVersion: "$version"}}
+GET configmaps/a -> 404
+
 ## A circle of owners does not block itself
 POST configmaps {metadata: {name: a}} -> $made
 POST configmaps {metadata: {name: b, ownerReferences: [{$map, name: a, uid: $uid, blockOwnerDeletion: true}]}} -> $made

@@ -67,11 +67,11 @@ impl Api {
     ) -> Result<(Arc<Entry>, bool), ApiError> {
         let resource = &request.resource;
         let mut current = self.shelf(resource).get(&request.key());
-        let mut fresh = false;
+        let (mut fresh, mut options) = (false, options.clone());
         for _ in 0..TRIES_MAX {
             let decided = match &current {
                 None => Err(request.not_found()),
-                Some(entry) => self.deletion(request, options, entry).await,
+                Some(entry) => self.deletion(request, &options, entry).await,
             };
             let (step, old) = match decided {
                 Err(error) if !fresh => {
@@ -108,6 +108,7 @@ impl Api {
                     if let (Committed::Done(now), true) = (&marked, over) {
                         // Watchers see that its time is over before they see it gone.
                         current = Some(now.clone());
+                        options.version = None; // it has held, and we have made another
                         fresh = true;
                         continue;
                     }
