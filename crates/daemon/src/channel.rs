@@ -83,8 +83,12 @@ pub fn connect_with(url: &str, tls: Option<&ClientTls>, pulse: Pulse) -> anyhow:
     };
     // TLS is not left to tonic, since what leaves together has to be gathered before it is encrypted.
     let port = uri.port_u16().unwrap_or(if secure.is_some() { 443 } else { 80 });
+    let (executor, turns) = crate::together::together();
+    #[allow(clippy::disallowed_methods)] // ends with the channel, as tonic's own tasks do
+    tokio::spawn(turns);
     let endpoint = Endpoint::from_shared(format!("http://{host}:{port}"))?
         .origin(uri)
+        .executor(executor)
         .connect_timeout(CONNECT_TIMEOUT)
         .http2_keep_alive_interval(pulse.every)
         .keep_alive_timeout(pulse.timeout)

@@ -23,6 +23,7 @@ mod start;
 pub mod tasks;
 pub mod telemetry;
 pub mod tls;
+mod together;
 
 pub use channel::Channel;
 pub use clock::{Backoff, Clock, jitter};

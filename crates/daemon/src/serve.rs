@@ -9,7 +9,8 @@ use anyhow::Context as _;
 use http::{Request, Response};
 use http_body::Body;
 use hyper::body::Incoming;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper::rt::Executor as _;
+use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use hyper_util::service::TowerToHyperService;
 use rustls::ServerConfig;
@@ -24,6 +25,7 @@ use crate::channel::BoxError;
 use crate::context::Context;
 use crate::gathered::Gathered;
 use crate::tls::Peer;
+use crate::together::{Together, together};
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a connection may be without a request, and a request without the end of its head: as long as upstream
@@ -120,23 +122,24 @@ where
         // A token of its own: it is locked at each turn of the connection.
         let (acceptor, each, shutdown) =
             (acceptor.clone(), each.clone(), ctx.shutdown.child_token());
-        ctx.tasks.job(async move {
+        let (executor, turns) = together();
+        executor.clone().execute(async move {
             let served = async {
                 stream.set_nodelay(true)?;
-                let Some(acceptor) = acceptor else {
-                    return http(Box::new(stream), each(peer, Peer::new(None)), shutdown).await;
+                let (link, proved): (Box<dyn Link>, _) = match acceptor {
+                    None => (Box::new(stream), Peer::new(None)),
+                    Some(acceptor) => match shaken(stream, peer, &acceptor).await? {
+                        Some((stream, proved)) => (Box::new(stream), proved),
+                        None => return Ok(()),
+                    },
                 };
-                match shaken(stream, peer, &acceptor).await? {
-                    Some((stream, proved)) => {
-                        http(Box::new(stream), each(peer, proved), shutdown).await
-                    }
-                    None => Ok(()),
-                }
+                http(link, each(peer, proved), executor, shutdown).await
             };
             if let Err(error) = served.await {
                 tracing::debug!(%peer, error = format!("{error:#}"), "connection ended");
             }
         });
+        ctx.tasks.job(turns);
     }
 }
 
@@ -170,6 +173,7 @@ impl<I: AsyncRead + AsyncWrite + Unpin + Send> Link for I {}
 async fn http<S, B>(
     io: Box<dyn Link>,
     service: S,
+    executor: Together,
     shutdown: CancellationToken,
 ) -> anyhow::Result<()>
 where
@@ -182,7 +186,7 @@ where
     S: Send + 'static,
     B: Body<Data: Send, Error: Into<BoxError>> + Send + 'static,
 {
-    let mut builder = Builder::new(TokioExecutor::new());
+    let mut builder = Builder::new(executor);
     builder
         .http1()
         .timer(TokioTimer::new())
@@ -236,8 +240,13 @@ mod tests {
         };
         let (mut client, server) = tokio::io::duplex(1 << 16);
         let service = tower::service_fn(answer);
-        let served =
-            http(Box::new(server), TowerToHyperService::new(service), ctx.shutdown.clone());
+        let (executor, turns) = together();
+        let served = http(
+            Box::new(server),
+            TowerToHyperService::new(service),
+            executor,
+            ctx.shutdown.clone(),
+        );
         let asked = async {
             let settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];
             let literal = [&[0x41, 9][..], b"http://a1"].concat();
@@ -263,7 +272,7 @@ mod tests {
             drop(client);
             bodies
         };
-        let (_, bodies) = tokio::join!(served, asked);
+        let (.., bodies) = tokio::join!(served, turns, asked);
         assert_eq!(bodies, ["http---a1", "http---a1"]);
     }
 }

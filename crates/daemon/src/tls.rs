@@ -121,8 +121,12 @@ impl TlsFiles {
 
 /// Makes aws-lc the process's one crypto provider. Harmless when repeated.
 pub fn install_provider() {
+    let mut provider = rustls::crypto::aws_lc_rs::default_provider();
+    // What Go's TLS prefers too; a sixth cheaper than with 256 bits.
+    let preferred = rustls::CipherSuite::TLS13_AES_128_GCM_SHA256;
+    provider.cipher_suites.sort_by_key(|suite| suite.suite() != preferred);
     // A second daemon in the same process finds it installed.
-    let _already = rustls::crypto::aws_lc_rs::default_provider().install_default();
+    let _already = provider.install_default();
 }
 
 /// Makes the crypto provider draw its first random number, before which it measures the machine for some 50 ms. A server that
@@ -165,6 +169,7 @@ impl ServerTls {
             }
         };
         let mut config = builder.with_single_cert(chain, key).context("server certificate")?;
+        config.ignore_client_order = true;
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         Ok(Arc::new(config))
     }
