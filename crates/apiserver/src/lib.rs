@@ -161,7 +161,15 @@ async fn connect(
 /// The gRPC services.
 async fn routes(api: &Arc<Api>, ctx: &Context) -> tonic::service::Routes {
     let service = grpc::Service { api: api.clone(), ctx: ctx.clone() };
-    let reflection = daemon::Reflection::new(wire::DESCRIPTORS);
+    let reflection = daemon::Reflection::new(
+        wire::DESCRIPTORS,
+        &[
+            "ironclad.api.v1.Images",
+            "ironclad.api.v1.Node",
+            "ironclad.api.v1.Objects",
+            "ironclad.api.v1.Placement",
+        ],
+    );
     let (reporter, health) = tonic_health::server::health_reporter();
     let node = wire::apiserver::node_server::NodeServer::new(service.clone());
     let images = wire::apiserver::images_server::ImagesServer::new(service.clone());

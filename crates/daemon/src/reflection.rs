@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 
 use tonic::body::Body;
+use tonic::server::NamedService;
 use tonic::service::Routes;
 use tower::Service;
 
@@ -12,18 +13,19 @@ use tower::Service;
 #[derive(Debug, Clone)]
 pub struct Reflection {
     descriptors: &'static [u8],
+    served: &'static [&'static str],
     read: Arc<OnceLock<Routes>>,
 }
 
 impl Reflection {
-    /// Describes what is in a `FileDescriptorSet` that the build has encoded.
+    /// Describes what is in a `FileDescriptorSet` that the build has encoded, and lists the services that are `served`.
     #[must_use]
-    pub fn new(descriptors: &'static [u8]) -> Self {
-        Self { descriptors, read: Arc::default() }
+    pub fn new(descriptors: &'static [u8], served: &'static [&'static str]) -> Self {
+        Self { descriptors, served, read: Arc::default() }
     }
 }
 
-impl tonic::server::NamedService for Reflection {
+impl NamedService for Reflection {
     const NAME: &'static str = "grpc.reflection.v1.ServerReflection";
 }
 
@@ -39,6 +41,10 @@ impl Service<http::Request<Body>> for Reflection {
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let routes = self.read.get_or_init(|| {
             let builder = tonic_reflection::server::Builder::configure();
+            let names = self.served.iter().chain(&["grpc.health.v1.Health", Self::NAME]);
+            let builder = names
+                .fold(builder, |builder, name| builder.with_service_name(*name))
+                .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET);
             let service = builder.register_encoded_file_descriptor_set(self.descriptors).build_v1();
             Routes::new(service.expect("the build has written the descriptors"))
         });

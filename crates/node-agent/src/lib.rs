@@ -119,7 +119,10 @@ async fn answer(
     let listener = daemon::serve::bind(address, true).await?;
     let (reporter, health) = tonic_health::server::health_reporter();
     reporter.set_serving::<NodeServer<NodeService>>().await;
-    let reflection = daemon::Reflection::new(wire::DESCRIPTORS);
+    let reflection = daemon::Reflection::new(
+        wire::DESCRIPTORS,
+        &["ironclad.api.v1.Images", "ironclad.api.v1.Node"],
+    );
     let calls = NodeServer::with_interceptor(service.clone(), only_callers);
     let images = ImagesServer::with_interceptor(service.images(), only_callers);
     let routes = tonic::service::Routes::new(calls).add_service(images);

@@ -155,7 +155,19 @@ pub(crate) async fn routes(services: &Services) -> Routes {
         .add_service(maintenance)
         .add_service(AuthServer::with_interceptor(services.clone(), votes))
         .add_service(health_service)
-        .add_service(daemon::Reflection::new(wire::DESCRIPTORS))
+        .add_service(daemon::Reflection::new(
+            wire::DESCRIPTORS,
+            &[
+                "etcdserverpb.Auth",
+                "etcdserverpb.Cluster",
+                "etcdserverpb.KV",
+                "etcdserverpb.Lease",
+                "etcdserverpb.Maintenance",
+                "etcdserverpb.Watch",
+                "ironclad.store.v1.Batches",
+                "ironclad.store.v1.Members",
+            ],
+        ))
         .prepare();
     Routes { kv, others, calls: Calls::new(&services.ctx.metrics) }
 }
