@@ -110,8 +110,10 @@ async fn forward(config: &Config, channel: Channel, ctx: Context) -> anyhow::Res
         }
         last_zone.clone_from(&zone);
         let place = Place { node: &config.node_name, zone: zone.as_deref() };
-        let four = fronts.update(keys.iter().map(|key| asked(&cache, key, place, &own)));
-        let six = fronts_six.update(keys.iter().map(|key| asked(&cache, key, place, &own)));
+        let (four, six): (Vec<_>, Vec<_>) =
+            keys.iter().map(|key| asked(&cache, key, place, &own)).unzip();
+        let four = fronts.update(keys.iter().cloned().zip(four));
+        let six = fronts_six.update(keys.into_iter().zip(six));
         checks.set(&fronts_six.checks().into_iter().chain(fronts.checks()).collect());
         if cache.revision::<Node>() != seen {
             (seen, nodes) = (cache.revision::<Node>(), addresses(&cache));
@@ -195,16 +197,21 @@ fn note(cache: &Cache, host_ports: bool) -> Dirty {
     dirty
 }
 
-/// What a Service or a pod asks of this node; nothing once it is gone.
-fn asked<A: Address>(cache: &Cache, key: &Key, place: Place<'_>, own: &[u16]) -> (Key, Model<A>) {
+/// What a Service or a pod asks of this node in both families; nothing once it is gone.
+fn asked<A: Address, B: Address>(
+    cache: &Cache,
+    key: &Key,
+    place: Place<'_>,
+    own: &[u16],
+) -> (Model<A>, Model<B>) {
     if let Some(name) = key.name.strip_prefix(POD) {
-        let pod = cache.get::<Pod>(&key.namespace, name);
-        return (key.clone(), pod.map(|pod| host_ports::asked(&pod, own)).unwrap_or_default());
+        let Some(pod) = cache.get::<Pod>(&key.namespace, name) else { return Default::default() };
+        return (host_ports::asked(&pod, own), host_ports::asked(&pod, own));
     }
-    let Some(service) = cache.at::<Service>(key) else { return (key.clone(), Model::default()) };
+    let service = cache.at::<Service>(key);
     let slices =
         cache.find::<EndpointSlice>(SERVICE_OF, &format!("{}/{}", key.namespace, key.name));
-    (key.clone(), Model::new(&[service], &slices, place))
+    (Model::new(service.as_slice(), &slices, place), Model::new(service.as_slice(), &slices, place))
 }
 
 /// Tells which balancers' addresses this node can answer for: none if it takes no part, and none that a node has itself.
