@@ -5,6 +5,8 @@ use std::collections::HashSet;
 use crate::catalog::{Generation, Resource};
 use crate::meta;
 use crate::object::{Map, Value};
+use crate::quantity::Quantity;
+use crate::schema::Shape;
 use crate::time::{self, Timestamp};
 
 pub(crate) mod service;
@@ -49,6 +51,42 @@ pub fn prepare_for_create(object: &mut Value, resource: &Resource, birth: Birth<
         f(object);
     }
     crate::defaults::finish(object, resource);
+}
+
+/// `old` with those amounts of its spec written as in `new` that differ only in notation (`1Ki` and `1024`); none if there are no such.
+/// They are no change, neither for the generation nor for what is immutable.
+pub fn in_notation_of(new: &Value, old: &Value, resource: &Resource) -> Option<Value> {
+    let spec = respelled(&new["spec"], &old["spec"], &resource.schema.field("spec")?.shape)?;
+    let mut old = old.clone();
+    old.set("spec", spec);
+    Some(old)
+}
+
+fn respelled(new: &Value, old: &Value, shape: &Shape) -> Option<Value> {
+    if new.as_unread().is_some() || new == old {
+        return None;
+    }
+    if let Shape::Quantity = shape {
+        let is_same = Quantity::parse(new.text()).ok()? == Quantity::parse(old.text()).ok()?;
+        return is_same.then(|| new.clone());
+    }
+    let below = |key: &str, new: &Value, old: &Value| match shape {
+        Shape::Object(ty) => respelled(new, old, &ty.field(key)?.shape),
+        Shape::List(item) | Shape::Map(item) => respelled(new, old, &item.shape),
+        _ => None,
+    };
+    let mut out = None;
+    for (at, (item, was)) in new.items().iter().zip(old.items()).enumerate() {
+        if let Some(item) = below("", item, was) {
+            out.get_or_insert_with(|| old.clone()).items_mut()[at] = item;
+        }
+    }
+    for (key, member) in new.members() {
+        if let Some(member) = below(key, member, &old[key]) {
+            out.get_or_insert_with(|| old.clone()).set(key, member);
+        }
+    }
+    out
 }
 
 /// Prepares an update of the main resource: server-owned metadata and status taken from `old`, generation counted.

@@ -63,3 +63,9 @@ soon GET resourcequotas/a -> 200 {status: {used: {pods: "0"}}}
 soon POST pods?dryRun=All {$a, spec: {activeDeadlineSeconds: 9, containers: [{$c}]}} -> 403 "~exceeded"
 POST pods {$a, spec: {containers: [{$c}]}}
 PATCH pods/a {spec: {activeDeadlineSeconds: 9}} -> 403
+
+## The same amount in another notation is no change
+POST pods {$a, spec: {containers: [{$c, resources: {requests: {memory: 1Ki}}}]}}
+JSONPATCH pods/a [{op: add, path: /spec/containers/0/resources/requests/memory, value: "1024"}]
+  -> 200 {metadata: {generation: 1}, spec: {containers: [{resources: {requests: {memory: "1024"}}}]}}
+JSONPATCH pods/a [{op: add, path: /spec/containers/0/resources/requests/memory, value: "1025"}] -> 422

@@ -381,8 +381,10 @@ impl Api {
         let mut review =
             admission::Review { api: self, request, resource, object: &mut object, old: Some(old) };
         admission::mutate(&mut review).await?;
+        let respelled = strategy::in_notation_of(review.object, old, resource);
+        let compared = respelled.as_ref().unwrap_or(old);
         match request.subresource.as_str() {
-            "" => strategy::prepare_for_update(review.object, old, resource),
+            "" => strategy::prepare_for_update(review.object, compared, resource),
             "status" => strategy::prepare_for_status_update(review.object, old, resource),
             _ => {
                 hooks::prepare_subresource(request, review.object, old)?;
@@ -393,7 +395,7 @@ impl Api {
         // Only now is it known what of the change is left: an empty list may be stored as none.
         api::patch::apply::settle_unchanged(old, review.object);
         let errors = match request.subresource.as_str() {
-            "" => api::rules::validate_update(resource, review.object, old),
+            "" => api::rules::validate_update(resource, review.object, compared),
             // What these write is not the client's own choice.
             "binding" | "finalize" => api::error::FieldErrors::new(),
             _ => {
