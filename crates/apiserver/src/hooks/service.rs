@@ -18,7 +18,9 @@ use crate::storage::etcd::{Expect, Write};
 /// Random picks before a pool is searched from the start.
 const RANDOM_TRIES: usize = 32;
 /// All node ports of a service are claimed and given back in one transaction, beside its addresses and quotas.
-const PORTS_MAX: usize = crate::storage::etcd::TXN_OPS_MAX - 8;
+const PORTS_MAX: usize = crate::storage::etcd::WRITES_MAX - 64;
+/// A service with more has no condition for each, but the one that nobody took any port meanwhile.
+const PORTS_FEW: usize = 32;
 const PORTS_SHELF: &str = "ironclad";
 
 /// Addresses that services may be given, of one family.
@@ -152,7 +154,7 @@ fn ip_key(address: &str) -> Bytes {
     format!("/registry/ipaddresses/{address}").into()
 }
 
-fn port_key(port: i64) -> Bytes {
+fn port_key(port: impl std::fmt::Display) -> Bytes {
     format!("/registry/{PORTS_SHELF}/nodeports/{port}").into()
 }
 
@@ -359,11 +361,16 @@ fn claim_ports(
     }
     let owner = format!("{}/{}", api::meta::namespace(service), api::meta::name(service));
     let shelf = api.cache.shelf(PORTS_SHELF);
-    for port in wanted.iter().filter(|p| !held.contains(p)) {
+    let new: Vec<&i64> = wanted.iter().filter(|port| !held.contains(port)).collect();
+    if new.len() > PORTS_FEW {
+        claims.expect.push(Expect { key: port_key(""), revision: api.cache.revision() });
+    } else {
+        claims.expect.extend(new.iter().map(|port| Expect { key: port_key(port), revision: 0 }));
+    }
+    for port in new {
         if shelf.get(&format!("nodeports/{port}")).is_some() {
             return Err(port_refused(service, *port, "provided port is already allocated"));
         }
-        claims.expect.push(Expect { key: port_key(*port), revision: 0 });
         let value = Bytes::from(owner.clone());
         claims.writes.push(Write::Put { key: port_key(*port), value, lease: 0 });
     }

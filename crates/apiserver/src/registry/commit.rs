@@ -126,7 +126,7 @@ impl Api {
         expect.extend(claims.expect);
         let mut writes = vec![write];
         writes.extend(claims.writes);
-        debug_assert!(writes.len() <= crate::storage::etcd::TXN_OPS_MAX);
+        debug_assert!(writes.len() <= crate::storage::etcd::WRITES_MAX);
         match self.etcd.txn(&expect, writes).await.map_err(store_error)? {
             TxnEnd::Done(revision) => Ok(Ok(revision)),
             TxnEnd::Failed(present) => {

@@ -21,8 +21,10 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const MESSAGE_BYTES_MAX: usize = 256 << 20;
 /// The key on which API servers agree who compacts, upstream's.
 const COMPACTED: &[u8] = b"compact_rev_key";
-/// What etcd allows in one transaction.
-pub(crate) const TXN_OPS_MAX: usize = 128;
+/// Half of the operations that etcd allows: a transaction and one within it share them.
+const TXN_OPS_MAX: usize = 64;
+/// The writes that fit one transaction then.
+pub(crate) const WRITES_MAX: usize = TXN_OPS_MAX * TXN_OPS_MAX;
 
 /// A stored value and when it was written.
 #[derive(Debug, Clone)]
@@ -93,7 +95,8 @@ pub(crate) enum Write {
     Delete { key: Bytes },
 }
 
-/// A condition of a transaction: the key was last written at this revision, 0 for absent.
+/// A condition of a transaction: the key was last written at this revision, 0 for absent. One that ends in a slash stands
+/// for all below it: none of them was written after this revision.
 #[derive(Debug, Clone)]
 pub(crate) struct Expect {
     pub(crate) key: Bytes,
@@ -181,7 +184,7 @@ impl Etcd {
     ) -> Result<TxnEnd, StoreError> {
         let request = || TxnRequest {
             compare: expect.iter().map(unchanged).collect(),
-            success: writes.iter().cloned().map(operation).collect(),
+            success: operations(&writes),
             failure: expect.iter().map(|e| read(&e.key)).collect(),
         };
         let call = async {
@@ -263,14 +266,31 @@ fn stored(kv: wire::mvccpb::KeyValue) -> Stored {
     Stored { key: kv.key, value: kv.value, revision: kv.mod_revision }
 }
 
-fn unchanged(expect: &Expect) -> Compare {
+fn unchanged(Expect { key, revision }: &Expect) -> Compare {
+    let (result, revision, range_end) = match str::from_utf8(key) {
+        Ok(prefix) if prefix.ends_with('/') => {
+            (compare::CompareResult::Less, revision + 1, super::keys::end_of(prefix))
+        }
+        _ => (compare::CompareResult::Equal, *revision, Bytes::new()),
+    };
     Compare {
-        key: expect.key.clone(),
+        key: key.clone(),
         target: compare::CompareTarget::Mod.into(),
-        result: compare::CompareResult::Equal.into(),
-        target_union: Some(compare::TargetUnion::ModRevision(expect.revision)),
-        range_end: Bytes::new(),
+        result: result.into(),
+        target_union: Some(compare::TargetUnion::ModRevision(revision)),
+        range_end,
     }
+}
+
+fn operations(writes: &[Write]) -> Vec<RequestOp> {
+    if writes.len() <= 2 * TXN_OPS_MAX {
+        return writes.iter().cloned().map(operation).collect();
+    }
+    let nested = |some| {
+        let txn = TxnRequest { success: operations(some), ..TxnRequest::default() };
+        RequestOp { request: Some(request_op::Request::RequestTxn(txn)) }
+    };
+    writes.chunks(TXN_OPS_MAX).map(nested).collect()
 }
 
 fn read(key: &Bytes) -> RequestOp {
