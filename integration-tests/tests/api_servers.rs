@@ -26,14 +26,14 @@ const ROUNDS: usize = 25;
 const WRITES_BETWEEN: usize = 40;
 /// Connections of each kind that say half of what they should.
 const HALVES: usize = 60;
-/// Watches that see nothing, and watches whose client does not read (`SLOW=1000` for more of them).
+/// Watches that see nothing, and watches whose client does not read.
 const IDLE: usize = 10_000;
-const SLOW: usize = 100;
+const SLOW: usize = 1000;
 /// What the slow ones miss: so many objects of that size.
 const LARGE: usize = 100;
 const LARGE_BYTES: usize = 100 << 10;
-/// What a server may need for all of that. Were it queued, it would be a gigabyte.
-const GROWTH_MIB_MAX: u64 = 300;
+/// What a server may need for all of that. Were it queued, it would be ten gigabytes.
+const GROWTH_MIB_MAX: u64 = 1000;
 
 pub(crate) fn trials() -> Vec<Trial> {
     vec![
@@ -69,7 +69,6 @@ fn version(object: &Value) -> String {
     object["metadata"]["resourceVersion"].as_str().unwrap_or_default().to_owned()
 }
 
-/// What one server acknowledged, the other one shows: by name, in a list, and after a change.
 /// What was newest an interval ago is forgotten; what is there stays.
 async fn compacted() -> anyhow::Result<()> {
     let mut servers = Servers::prepare(2)?;
@@ -101,6 +100,7 @@ async fn compacted() -> anyhow::Result<()> {
     create(&servers.rest(1).await?, "d", "first").await
 }
 
+/// What one server acknowledged, the other one shows: by name, in a list, and after a change.
 async fn consistent() -> anyhow::Result<()> {
     let servers = Servers::start(2).await?;
     let links = [servers.rest(0).await?, servers.rest(1).await?];
@@ -386,8 +386,7 @@ async fn watches() -> anyhow::Result<()> {
     let path = format!("{MAPS}?watch=1&resourceVersion={}", version(&list));
     let mut quick = Events::watch(&servers.rest(0).await?, &path).await?;
     let mut slow = Vec::new();
-    let slow_ones = std::env::var("SLOW").ok().and_then(|n| n.parse().ok()).unwrap_or(SLOW);
-    for _ in 0..slow_ones {
+    for _ in 0..SLOW {
         let link = servers.rest(0).await?;
         slow.push((Events::watch(&link, &path).await?, link));
     }
@@ -400,7 +399,7 @@ async fn watches() -> anyhow::Result<()> {
     }
     let with_slow = servers.resident_mib(0)?;
     println!(
-        "{before} MiB, {with_idle} MiB with {IDLE} idle, {with_slow} MiB with {slow_ones} slow, {:?}",
+        "{before} MiB, {with_idle} MiB with {IDLE} idle, {with_slow} MiB with {SLOW} slow, {:?}",
         began.elapsed()
     );
     ensure!(with_slow < before + GROWTH_MIB_MAX, "{before} MiB became {with_slow} MiB");

@@ -199,3 +199,38 @@ async fn what_services_have_claimed_comes_back() {
         until(&admin, path, 200).await;
     }
 }
+
+#[tokio::test]
+async fn of_services_that_want_the_same_hundreds_of_node_ports_one_gets_them() {
+    let (_servers, admin) = start().await;
+    let port = |n| json!({"name": format!("p{n}"), "port": n, "nodePort": 30_000 + n});
+    let spec = json!({"type": "NodePort", "ports": Value::from_iter((1..300).map(port))});
+    let service = json!({"metadata": {"generateName": "s", "labels": {"a": "b"}}, "spec": spec});
+    let services = format!("{HERE}/services");
+    for _ in 0..2 {
+        let rivals = (0..3).map(|_| admin.ask(Method::POST, &services, service.to_string()));
+        let answers = futures::future::try_join_all(rivals).await.unwrap();
+        assert_eq!([201, 422].map(|code| answers.iter().filter(|a| a.0 == code).count()), [1, 2]);
+        ask(&admin, &format!("DELETE {services}?labelSelector=a"), "", 200).await;
+        ask(&admin, &format!("GET {services}"), "", 200).await;
+    }
+}
+
+#[tokio::test]
+async fn a_flood_of_changes_expires_old_versions_but_not_the_watches_of_others() {
+    let (_servers, admin) = start().await;
+    let maps = format!("{HERE}/configmaps");
+    let large = json!({"metadata": {"name": "large"}, "data": {"a": "x".repeat(1_000_000)}});
+    let made = ask(&admin, &format!("POST {maps}"), large, 201).await;
+    let version = made["metadata"]["resourceVersion"].as_str().unwrap();
+    let path = format!("{maps}?watch=1&resourceVersion={version}&fieldSelector=metadata.name=m");
+    let mut early = Events::watch(&admin, &path).await.unwrap();
+    for n in 0..70 {
+        ask(&admin, &format!("PATCH {maps}/large"), json!({"data": {"n": n.to_string()}}), 200)
+            .await;
+    }
+    ask(&admin, &format!("POST {maps}"), named("m"), 201).await;
+    assert_eq!(early.next().await.unwrap()["type"], "ADDED");
+    let mut late = Events::watch(&admin, &path).await.unwrap();
+    assert_eq!(late.next().await.unwrap()["object"]["code"], 410);
+}

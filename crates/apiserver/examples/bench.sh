@@ -119,7 +119,13 @@ measure() {
     row "$objects pods at rest, a second" '120 MiB' '903 MiB' hold watchers=0 seconds="$seconds"
     row "16 clients list $objects pods" '' '' list kind=pod clients=16 connections=16 count=16
     row "$objects pods after that" '200 MiB' '2.7 GiB' hold watchers=0 seconds="$seconds"
-    row '10000 idle watches, a second' '' '' hold watchers=10000 seconds="$seconds"
+    row "list $objects pods in protobuf" '' '' list kind=pod clients=1 seconds="$seconds" accept=application/vnd.kubernetes.protobuf
+    row "list $objects pods as a table" '' '' list kind=pod clients=1 seconds="$seconds" 'accept=application/json;as=Table;v=v1;g=meta.k8s.io'
+    # kube-apiserver takes many minutes to begin so many.
+    if [ "$who" = ours ]; then
+        row '10000 idle watches, a second' '' '' hold watchers=10000 seconds="$seconds"
+        row 'create ConfigMap beside 10000 watches of others' '' '' create kind=configmap idle=10000 seconds="$seconds"
+    fi
     stop
     rm -rf "$data/store"
 }

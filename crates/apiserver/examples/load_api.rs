@@ -12,6 +12,7 @@
 //! - `hold`: `watchers` that see nothing for `seconds`; what the server needs meanwhile;
 //! - `wait`: the time until `/readyz` says yes.
 //!
+//! `accept` is the media type asked for. `idle` are watches of one ConfigMap each, as nodes have them, beside a load of requests.
 //! With `pids` of the servers it adds their processor time per operation and resident memory; `goal` and `quoted` end the line.
 
 use std::sync::Arc;
@@ -52,6 +53,8 @@ struct Plan {
     count: Option<u64>,
     from: u64,
     pids: Vec<u32>,
+    idle: usize,
+    accept: String,
     goal: String,
     quoted: String,
 }
@@ -68,6 +71,8 @@ impl Plan {
             count: None,
             from: 0,
             pids: Vec::new(),
+            idle: 0,
+            accept: "application/json".into(),
             goal: String::new(),
             quoted: String::new(),
         };
@@ -82,6 +87,8 @@ impl Plan {
                 "count" => plan.count = Some(value.parse().context("count")?),
                 "from" => plan.from = value.parse().context("from")?,
                 "pids" => plan.pids = value.split(',').map(str::parse).collect::<Result<_, _>>()?,
+                "idle" => plan.idle = value.parse().context("idle")?,
+                "accept" => plan.accept = value.to_owned(),
                 "goal" => plan.goal = value.to_owned(),
                 "quoted" => plan.quoted = value.to_owned(),
                 _ => bail!("unknown setting {name:?}"),
@@ -101,7 +108,12 @@ async fn main() -> anyhow::Result<()> {
     let usage = "usage: load_api HOST:PORT PKI_DIRECTORY OPERATION [name=value…]";
     let (address, pki) = (args.next().context(usage)?, args.next().context(usage)?);
     let plan = Plan::parse(args.next().context(usage)?, args)?;
-    let target = Target::new(&address, pki.as_ref())?;
+    let target = Target::new(&address, pki.as_ref(), &plan.accept)?;
+    let idle = Plan { watchers: plan.idle, ..plan.clone() };
+    let _idle = match plan.idle {
+        0 => JoinSet::new(),
+        _ => watchers(&idle, &target, |_| |_: &[u8]| true).await?,
+    };
     match plan.operation.as_str() {
         "create" | "get" | "patch" | "delete" | "list" | "renew" => requests(&plan, &target).await,
         "watch" => watch(&plan, &target).await,
@@ -264,7 +276,10 @@ where
     for watcher in 0..plan.watchers {
         let (links, (started, is_started), each) =
             (links.clone(), oneshot::channel(), each(watcher));
-        let path = format!("{}?watch=1&resourceVersion={now}", Kind::ConfigMap.path());
+        let mut path = format!("{}?watch=1&resourceVersion={now}", Kind::ConfigMap.path());
+        if plan.idle > 0 {
+            path += &format!("&fieldSelector=metadata.name%3Didle-{watcher}");
+        }
         watches.spawn(async move { links.watch(watcher, &path, started, each).await });
         is_started.await.context("a watch did not start")?;
     }

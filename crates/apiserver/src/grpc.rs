@@ -348,7 +348,7 @@ impl Objects for Service {
             let chunk: Result<Vec<_>, _> = items
                 .by_ref()
                 .take(CHUNK_ITEMS)
-                .map(|json| projection.object(json, Vec::new()))
+                .map(|entry| projection.object(entry.bytes.clone(), Vec::new()))
                 .collect();
             // The last chunk carries the token, and is sent even when it is empty.
             let last = items.len() == 0;
@@ -597,10 +597,11 @@ fn convert(event: Event, projection: &Projection) -> Result<pb::WatchEvent, Stat
         EventKind::Bookmark => Type::Bookmark,
     };
     let object = if kind == Type::Bookmark {
-        pb::Object { revision: event.revision, ..pb::Object::default() }
+        pb::Object { revision: event.entry.revision, ..pb::Object::default() }
     } else {
-        let object = projection.object(event.json, Vec::new()).map_err(|e| status(&e))?;
-        pb::Object { revision: event.revision, ..object }
+        let object =
+            projection.object(event.entry.bytes.clone(), Vec::new()).map_err(|e| status(&e))?;
+        pb::Object { revision: event.entry.revision, ..object }
     };
     Ok(pb::WatchEvent {
         r#type: kind.into(),

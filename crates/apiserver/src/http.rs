@@ -165,7 +165,7 @@ async fn perform(
     request.warnings.add(deprecated.filter(|d| !d.is_empty()));
     let mut response = match api.run(request).await {
         Ok(crate::request::Outcome::Watch(watcher)) => watch::answer(api, ctx, *watcher, accepted)?,
-        Ok(outcome) => render::outcome(api, request, outcome, accepted, query)?,
+        Ok(outcome) => render::outcome(api, request, outcome, accepted, query).await?,
         Err(error) => render::error(&error, accept),
     };
     render::warn(&mut response, &request.warnings);

@@ -166,7 +166,7 @@ pub(crate) struct Object {
 #[derive(Debug)]
 pub(crate) struct List {
     pub(crate) revision: i64,
-    pub(crate) items: Vec<Bytes>,
+    pub(crate) items: Vec<Arc<crate::storage::entry::Entry>>,
     pub(crate) continue_token: String,
     pub(crate) remaining: Option<i64>,
 }

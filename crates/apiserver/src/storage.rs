@@ -9,3 +9,4 @@ pub(crate) mod entry;
 pub(crate) mod etcd;
 pub(crate) mod feed;
 pub(crate) mod keys;
+pub(crate) mod sleepers;

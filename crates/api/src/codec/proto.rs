@@ -55,6 +55,16 @@ pub fn open(bytes: &[u8]) -> Result<Envelope<'_>> {
 
 /// Encodes an object of type `ty` with its envelope.
 pub fn encode(value: &Value, ty: &Type) -> Vec<u8> {
+    let mut out = begin(value, ty, 0);
+    out.extend_from_slice(END);
+    out
+}
+
+/// What ends an envelope: an empty content encoding and content type.
+pub const END: &[u8] = b"\x1a\0\x22\0";
+
+/// The beginning of [`encode`] for an object of which `more_bytes` of further fields follow, and then [`END`].
+pub fn begin(value: &Value, ty: &Type, more_bytes: usize) -> Vec<u8> {
     let mut meta = Vec::new();
     put_bytes(1, value["apiVersion"].text().as_bytes(), &mut meta);
     put_bytes(2, value["kind"].text().as_bytes(), &mut meta);
@@ -62,9 +72,9 @@ pub fn encode(value: &Value, ty: &Type) -> Vec<u8> {
     let mut out = Vec::with_capacity(raw.len() + meta.len() + 16);
     out.extend_from_slice(MAGIC);
     put_bytes(1, &meta, &mut out);
-    put_bytes(2, &raw, &mut out);
-    put_bytes(3, b"", &mut out);
-    put_bytes(4, b"", &mut out);
+    put_varint(2 << 3 | 2, &mut out);
+    put_varint((raw.len() + more_bytes) as u64, &mut out);
+    out.extend_from_slice(&raw);
     out
 }
 
@@ -118,7 +128,8 @@ pub(crate) fn put_int(number: u32, n: i64, out: &mut Vec<u8>) {
     put_varint(n.cast_unsigned(), out);
 }
 
-pub(crate) fn put_bytes(number: u32, bytes: &[u8], out: &mut Vec<u8>) {
+/// Writes the field of this number: a string, bytes or a message.
+pub fn put_bytes(number: u32, bytes: &[u8], out: &mut Vec<u8>) {
     put_varint(u64::from(number) << 3 | 2, out);
     put_varint(bytes.len() as u64, out);
     out.extend_from_slice(bytes);

@@ -25,6 +25,7 @@ pub(crate) struct Target {
     /// `host:port`.
     address: String,
     tls: TlsConnector,
+    accept: String,
 }
 
 /// Some connections; each request says which it goes by.
@@ -37,7 +38,7 @@ pub(crate) struct Links {
 
 impl Target {
     /// The server at `address`, with the certificates that `ironclad-pki` wrote to `pki`.
-    pub(crate) fn new(address: &str, pki: &Path) -> anyhow::Result<Self> {
+    pub(crate) fn new(address: &str, pki: &Path, accept: &str) -> anyhow::Result<Self> {
         daemon::tls::install_provider();
         let file = |name: &str| std::fs::read(pki.join(name)).context(name.to_owned());
         let mut roots = rustls::RootCertStore::empty();
@@ -52,7 +53,11 @@ impl Target {
                 .with_root_certificates(roots)
                 .with_client_auth_cert(chain, key)?;
         config.alpn_protocols = vec![b"h2".to_vec()];
-        Ok(Self { address: address.to_owned(), tls: Arc::new(config).into() })
+        Ok(Self {
+            address: address.to_owned(),
+            tls: Arc::new(config).into(),
+            accept: accept.to_owned(),
+        })
     }
 
     /// As many connections.
@@ -95,7 +100,7 @@ impl Links {
         let request = Request::builder()
             .method(method)
             .uri(format!("https://{}{path}", self.target.address))
-            .header(header::ACCEPT, "application/json")
+            .header(header::ACCEPT, &self.target.accept)
             .header(header::CONTENT_TYPE, content)
             .body(Full::new(body))?;
         let mut link = self.links[by % self.links.len()].clone();

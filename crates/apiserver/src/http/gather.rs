@@ -1,115 +1,189 @@
-//! A list as a response: the items' own bytes, put together while they are sent.
+//! A list as a response, in any form and encoding: put together item by item while it is sent.
 //!
 //! Only the piece that is on its way is a copy, so any number of clients may read the largest list at once.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 
 use api::catalog::Resource;
-use api::codec::json;
-use bytes::{Bytes, BytesMut};
+use api::codec::{json, proto, yaml};
+use api::error::ApiError;
+use api::object::Value;
+use api::time::Timestamp;
+use bytes::Bytes;
 use http::StatusCode;
 use http_body::Frame;
 use http_body_util::StreamBody;
 use memchr::memmem::Finder;
 
-use super::{HttpBody, HttpResponse, full};
+use super::negotiate::{Accepted, Form, refused};
+use super::query::Query;
+use super::{HttpBody, HttpResponse, full, render};
+use crate::request::{Format, List};
+use crate::storage::entry::Entry;
 
-/// What is put together at once.
+/// What is put together at once, and one item more.
 const PIECE_BYTES: usize = 48 << 10;
+/// The number of `items` in the message of every list.
+const ITEMS_FIELD: u32 = 2;
 
-/// The JSON of a plain list whose `metadata` is given.
-pub(super) fn answer(resource: &Resource, metadata: &[u8], items: Vec<Bytes>) -> HttpResponse {
-    let mut pieces = Pieces::new(resource, metadata, items);
-    let first = pieces.next().unwrap_or_default();
-    if pieces.ended {
-        return full(StatusCode::OK, "application/json", first);
-    }
-    let all = std::iter::once(first).chain(pieces);
-    let frames = all.map(|piece| Ok::<_, Infallible>(Frame::data(piece)));
-    let body = StreamBody::new(futures::stream::iter(frames));
-    let mut response = full(StatusCode::OK, "application/json", Bytes::new());
-    *response.body_mut() = HttpBody::new(body);
-    response
-}
+/// Makes of an object what stands for it in a list.
+type Show = Box<dyn Fn(Value) -> Value + Send + Sync>;
 
-/// The text of a list, piece by piece.
-struct Pieces {
-    items: std::vec::IntoIter<Bytes>,
-    /// What is before the first item.
-    head: Vec<u8>,
-    /// How items begin, and where their kind is; empty for custom kinds, whose items keep both.
-    version: Vec<u8>,
-    kind: Finder<'static>,
-    ended: bool,
-}
-
-impl Pieces {
-    fn new(resource: &Resource, metadata: &[u8], items: Vec<Bytes>) -> Self {
-        let (list, version) = (&resource.list_kind, resource.api_version());
-        let mut head = format!("{{\"kind\":\"{list}\",\"apiVersion\":\"{version}\",\"metadata\":");
-        head.push_str(&String::from_utf8_lossy(metadata));
-        head.push_str(",\"items\":[");
-        let (version, kind) = if resource.custom {
-            (String::new(), String::new())
-        } else {
-            let kind = format!("\"kind\":\"{}\",", resource.kind);
-            (format!("{{\"apiVersion\":\"{version}\","), kind)
-        };
-        let (version, kind) = (version.into(), Finder::new(&kind).into_owned());
-        Self { items: items.into_iter(), head: head.into(), version, kind, ended: false }
-    }
-
-    fn item(&self, item: &[u8], out: &mut BytesMut) {
-        if self.kind.needle().is_empty() {
-            out.extend_from_slice(item);
-        } else if !strip_into(item, &self.version, &self.kind, out) {
-            match json::parse(item) {
-                Ok(mut value) => {
-                    value.remove("kind");
-                    value.remove("apiVersion");
-                    out.extend_from_slice(&value.to_bytes());
+/// The list as the client takes it; ages in a table are as of `now`.
+///
+/// # Errors
+/// 406 for a form that it cannot have, 422 for bad options of a table.
+pub(super) async fn answer(
+    resource: &Arc<Resource>,
+    list: List,
+    Accepted { form, format }: Accepted,
+    query: &Query,
+    now: Timestamp,
+) -> Result<HttpResponse, ApiError> {
+    let (mut shell, show) = shape(resource.clone(), form, query, now)?;
+    shell.set("metadata", metadata(&list));
+    let member = if matches!(form, Form::Table { .. }) { "rows" } else { "items" };
+    Ok(match format {
+        Format::Protobuf => protobuf(resource, form, &shell, list.items, show).await?,
+        Format::Yaml => {
+            let mut head = yaml::encode(&shell);
+            let none = if list.items.is_empty() { " []" } else { "" };
+            head.extend(format!("{member}:{none}\n").bytes());
+            stream("application/yaml", head, list.items, b"", move |item, out| {
+                let item = show(json::parse(&item.bytes).unwrap_or_default());
+                out.extend(yaml::encode(&Value::Array(vec![item])));
+            })
+        }
+        Format::Json => {
+            let mut head = shell.to_bytes();
+            head.pop();
+            head.extend(format!(",\"{member}\":[").bytes());
+            let version = format!("{{\"apiVersion\":\"{}\",", resource.api_version());
+            let kind = Finder::new(&format!("\"kind\":\"{}\",", resource.kind)).into_owned();
+            let (is_custom, mut between) = (resource.custom, None);
+            stream("application/json", head, list.items, b"]}", move |item, out| {
+                out.extend(between.replace(b','));
+                match form {
+                    Form::Plain if is_custom => out.extend_from_slice(&item.bytes),
+                    Form::Plain if strip_into(&item.bytes, version.as_bytes(), &kind, out) => {}
+                    _ => show(item.parse()).write_to(out),
                 }
-                Err(_) => out.extend_from_slice(item),
-            }
+            })
         }
-    }
+    })
 }
 
-impl Iterator for Pieces {
-    type Item = Bytes;
+/// A list in this form without its items, and what becomes of these.
+fn shape(
+    resource: Arc<Resource>,
+    form: Form,
+    query: &Query,
+    now: Timestamp,
+) -> Result<(Value, Show), ApiError> {
+    Ok(match form {
+        Form::Table { beta } => {
+            let (mut shell, include) = (render::table_head(beta), render::include(query)?);
+            shell.set("columnDefinitions", api::columns::definitions(&resource));
+            (shell, Box::new(move |item| render::row(&resource, &item, now, include)))
+        }
+        Form::Metadata { list: false, .. } => return Err(render::misfit(&resource, true)),
+        Form::Metadata { beta, .. } => {
+            let mut shell = render::table_head(beta);
+            shell.set("kind", "PartialObjectMetadataList");
+            (shell, Box::new(move |item| render::partial(&item, beta)))
+        }
+        Form::Plain | Form::Discovery { .. } => {
+            let mut shell = Value::object();
+            shell.set("kind", resource.list_kind.as_ref());
+            shell.set("apiVersion", resource.api_version());
+            let strip = move |mut item: Value| {
+                if !resource.custom {
+                    item.remove("kind");
+                    item.remove("apiVersion");
+                }
+                item
+            };
+            (shell, Box::new(strip))
+        }
+    })
+}
 
-    fn next(&mut self) -> Option<Bytes> {
-        if self.ended {
-            return None;
-        }
-        let mut size = 0;
-        let fits = |item: &&Bytes| {
-            let fits = size < PIECE_BYTES;
-            size += item.len() + 1;
-            fits
-        };
-        let count = self.items.as_slice().iter().take_while(fits).count();
-        let mut out = BytesMut::with_capacity(self.head.len() + size + 2);
-        let mut between = self.head.is_empty();
-        out.extend_from_slice(&std::mem::take(&mut self.head));
-        for _ in 0..count {
-            let Some(item) = self.items.next() else { break };
-            if std::mem::replace(&mut between, true) {
-                out.extend_from_slice(b",");
-            }
-            self.item(&item, &mut out);
-        }
-        if self.items.as_slice().is_empty() {
-            out.extend_from_slice(b"]}");
-            self.ended = true;
-        }
-        Some(out.freeze())
+fn metadata(list: &List) -> Value {
+    let mut metadata = Value::object();
+    metadata.set("resourceVersion", list.revision.to_string());
+    if !list.continue_token.is_empty() {
+        metadata.set("continue", list.continue_token.as_str());
     }
+    if let Some(remaining) = list.remaining {
+        metadata.set("remainingItemCount", remaining);
+    }
+    metadata
+}
+
+/// A message begins with its length, so all items are encoded first. Whole objects stay so, for all readers.
+async fn protobuf(
+    resource: &Resource,
+    form: Form,
+    shell: &Value,
+    items: Vec<Arc<Entry>>,
+    show: Show,
+) -> Result<HttpResponse, ApiError> {
+    let name = if form == Form::Plain { &resource.schema.name } else { render::PARTIAL_TYPE };
+    let types = api::schema::find(name).zip(api::schema::find(&format!("{name}List")));
+    let (item_type, list_type) = types.ok_or_else(refused)?;
+    let mut messages = Vec::with_capacity(items.len());
+    for item in items {
+        tokio::task::consume_budget().await;
+        messages.push(if form == Form::Plain {
+            let whole = item.protobuf(|object| proto::encode(object, item_type));
+            whole.slice_ref(proto::open(whole)?.raw)
+        } else {
+            proto::message(&show(item.parse()), item_type).into()
+        });
+    }
+    let bytes = prost::encoding::bytes::encoded_len_repeated(ITEMS_FIELD, &messages);
+    let head = proto::begin(shell, list_type, bytes);
+    let write = |message: Bytes, out: &mut Vec<u8>| proto::put_bytes(ITEMS_FIELD, &message, out);
+    Ok(stream(render::PROTOBUF, head, messages, proto::END, write))
+}
+
+/// `head`, the items as `write` writes them, and `tail`. What is one piece says its length.
+fn stream<T: Send + 'static>(
+    content_type: &'static str,
+    mut head: Vec<u8>,
+    items: Vec<T>,
+    tail: &'static [u8],
+    mut write: impl FnMut(T, &mut Vec<u8>) + Send + 'static,
+) -> HttpResponse {
+    let mut items = items.into_iter();
+    let mut fill = move |out: &mut Vec<u8>| {
+        while out.len() < PIECE_BYTES {
+            let Some(item) = items.next() else {
+                out.extend_from_slice(tail);
+                return false;
+            };
+            write(item, out);
+        }
+        true
+    };
+    let mut has_more = fill(&mut head);
+    if !has_more {
+        return full(StatusCode::OK, content_type, head);
+    }
+    let rest = std::iter::from_fn(move || {
+        let mut piece = has_more.then(|| Vec::with_capacity(PIECE_BYTES.next_power_of_two()))?;
+        has_more = fill(&mut piece);
+        Some(piece)
+    });
+    let frames = std::iter::once(head).chain(rest).map(Bytes::from).map(Frame::data);
+    let body = StreamBody::new(futures::stream::iter(frames.map(Ok::<_, Infallible>)));
+    full(StatusCode::OK, content_type, Bytes::new()).map(|_| HttpBody::new(body))
 }
 
 /// Writes an object without its apiVersion and kind, as lists of built-in kinds have it. Canonical bytes begin with
 /// the one, and have the other right before the metadata; false where that is not so.
-fn strip_into(item: &[u8], version: &[u8], kind: &Finder<'_>, out: &mut BytesMut) -> bool {
+fn strip_into(item: &[u8], version: &[u8], kind: &Finder<'_>, out: &mut Vec<u8>) -> bool {
     const METADATA: &[u8] = b"\"metadata\":{";
     let Some(rest) = item.strip_prefix(version) else { return false };
     let length = kind.needle().len();
@@ -127,16 +201,9 @@ fn strip_into(item: &[u8], version: &[u8], kind: &Finder<'_>, out: &mut BytesMut
 mod tests {
     use super::*;
 
-    fn list(items: Vec<Bytes>) -> (usize, String) {
-        let catalog = api::catalog::Catalog::builtin();
-        let resource = catalog.find("", "v1", "configmaps").unwrap();
-        let pieces: Vec<Bytes> = Pieces::new(resource, b"{}", items).collect();
-        (pieces.len(), String::from_utf8(pieces.concat()).unwrap())
-    }
-
     #[test]
     fn items_lose_their_kind_without_being_parsed() {
-        let mut out = BytesMut::new();
+        let mut out = Vec::new();
         let item = br#"{"apiVersion":"v1","data":{"kind":"ConfigMap","x":"y"},"kind":"ConfigMap","metadata":{"name":"a"}}"#;
         let kind = Finder::new(b"\"kind\":\"ConfigMap\",");
         assert!(strip_into(item, b"{\"apiVersion\":\"v1\",", &kind, &mut out));
@@ -144,18 +211,30 @@ mod tests {
         assert_eq!(&out[..], bare);
     }
 
-    #[test]
-    fn a_list_in_pieces_reads_as_one() {
-        let head = r#"{"kind":"ConfigMapList","apiVersion":"v1","metadata":{},"items":["#;
-        assert_eq!(list(Vec::new()), (1, format!("{head}]}}")));
-        let item = |i: usize| {
-            let fill = "x".repeat(30_000);
-            format!(r#"{{"apiVersion":"v1","kind":"ConfigMap","metadata":{{"name":"{i}{fill}"}}}}"#)
-        };
-        let (pieces, text) = list((0..7).map(|i| item(i).into()).collect());
-        assert!(pieces > 1);
-        let bare = |i| item(i).replace(r#""apiVersion":"v1","kind":"ConfigMap","#, "");
-        let items: Vec<String> = (0..7).map(bare).collect();
-        assert_eq!(text, format!("{head}{}]}}", items.join(",")));
+    #[tokio::test]
+    async fn a_list_in_pieces_reads_as_one_in_every_encoding() {
+        let catalog = api::catalog::Catalog::builtin();
+        let resource = catalog.find("", "v1", "configmaps").unwrap();
+        let bare = api::json!({"data": {"a": "x\n".repeat(10_000)}, "metadata": {"name": "a"}});
+        let mut item = bare.clone();
+        item.set("apiVersion", "v1");
+        item.set("kind", "ConfigMap");
+        for count in [0, 1, 6, 7] {
+            let whole = api::json!({"apiVersion": "v1", "kind": "ConfigMapList",
+                "metadata": {"resourceVersion": "5"}, "items": vec![bare.clone(); count]});
+            let sent = async |format| {
+                let items = vec![Entry::other(&item, 5); count];
+                let list =
+                    List { revision: 5, items, continue_token: String::new(), remaining: None };
+                let (accepted, query) = (Accepted { form: Form::Plain, format }, Query::new(""));
+                let response =
+                    answer(resource, list, accepted, &query, Timestamp::UNIX_EPOCH).await;
+                http_body_util::BodyExt::collect(response.unwrap()).await.unwrap().to_bytes()
+            };
+            assert_eq!(json::parse(&sent(Format::Json).await).unwrap(), whole);
+            assert_eq!(yaml::parse(&sent(Format::Yaml).await).unwrap().value, whole);
+            let ty = api::schema::find("io.k8s.api.core.v1.ConfigMapList").unwrap();
+            assert_eq!(sent(Format::Protobuf).await, proto::encode(&whole, ty));
+        }
     }
 }

@@ -15,7 +15,7 @@ use super::query::Query;
 use super::{HttpResponse, full, gather};
 use crate::registry::Api;
 use crate::registry::watch::Event;
-use crate::request::{Format, List, Outcome, Request, Warnings};
+use crate::request::{Format, Outcome, Request, Warnings};
 
 /// What a table row carries of its object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,7 +51,7 @@ fn encode_status(status: &Value, code: u16, format: Format) -> HttpResponse {
 
 const STATUS_TYPE: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.Status";
 /// What there is of an object for those who take only its metadata; with `List` behind it, of several.
-const PARTIAL_TYPE: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.PartialObjectMetadata";
+pub(super) const PARTIAL_TYPE: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.PartialObjectMetadata";
 pub(super) const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
 
 /// How many characters of warnings an answer has room for, and how many each of them keeps when there are more.
@@ -77,7 +77,7 @@ pub(crate) fn warn(response: &mut HttpResponse, warnings: &Warnings) {
 }
 
 /// Anything but a watch.
-pub(crate) fn outcome(
+pub(crate) async fn outcome(
     api: &Arc<Api>,
     request: &Request,
     outcome: Outcome,
@@ -94,7 +94,10 @@ pub(crate) fn outcome(
                 one(api, request, &object.json, code, accepted, query)?
             }
         }
-        Outcome::List(list) => self::list(api, request, list, accepted, query)?,
+        Outcome::List(list) => {
+            Box::pin(gather::answer(&request.resource, list, accepted, query, api.clock.now()))
+                .await?
+        }
         Outcome::Status { status, code } => encode_status(&status, code, accepted.format),
         Outcome::Watch(_) => return Err(ApiError::Internal("a watch is no single answer".into())),
     })
@@ -158,7 +161,7 @@ fn one(
 }
 
 /// One object's metadata was asked for where there is a list, or the other way round.
-fn misfit(resource: &Resource, list: bool) -> ApiError {
+pub(super) fn misfit(resource: &Resource, list: bool) -> ApiError {
     let (asked, is, of) = if list { ("", "a list", "List") } else { ("List", "not a list", "") };
     let kind = resource.internal_name();
     ApiError::NotAcceptable(format!(
@@ -167,7 +170,7 @@ fn misfit(resource: &Resource, list: bool) -> ApiError {
 }
 
 /// `includeObject` of a table request.
-fn include(query: &Query) -> Result<Include, ApiError> {
+pub(super) fn include(query: &Query) -> Result<Include, ApiError> {
     match query.text("includeObject").as_str() {
         "" | "Metadata" => Ok(Include::Metadata),
         "None" => Ok(Include::None),
@@ -215,73 +218,6 @@ pub(crate) fn partial(object: &Value, beta: bool) -> Value {
     partial
 }
 
-fn list_metadata(list: &List) -> Value {
-    let mut metadata = Value::Object(Map::default());
-    metadata.set("resourceVersion", list.revision.to_string());
-    if !list.continue_token.is_empty() {
-        metadata.set("continue", list.continue_token.as_str());
-    }
-    if let Some(remaining) = list.remaining {
-        metadata.set("remainingItemCount", remaining);
-    }
-    metadata
-}
-
-fn list(
-    api: &Arc<Api>,
-    request: &Request,
-    list: List,
-    accepted: Accepted,
-    query: &Query,
-) -> Result<HttpResponse, ApiError> {
-    let resource = &request.resource;
-    if accepted.form == Form::Plain && accepted.format == Format::Json {
-        let head = list_metadata(&list).to_bytes();
-        return Ok(gather::answer(resource, &head, list.items));
-    }
-    let items = list.items.iter().map(|item| read(item, accepted.format));
-    let items = items.collect::<Result<Vec<_>, _>>()?;
-    let mut value = Value::Object(Map::default());
-    match accepted.form {
-        Form::Table { beta } => {
-            value = table_head(beta);
-            value.set("columnDefinitions", columns::definitions(resource));
-            let (now, include) = (api.clock.now(), include(query)?);
-            let rows = items.iter().map(|item| row(resource, item, now, include)).collect();
-            value.set("rows", Value::Array(rows));
-        }
-        Form::Metadata { list: false, .. } => return Err(misfit(resource, true)),
-        Form::Metadata { beta, .. } => {
-            value.set("kind", "PartialObjectMetadataList");
-            value.set("apiVersion", if beta { "meta.k8s.io/v1beta1" } else { "meta.k8s.io/v1" });
-            let items = items.iter().map(|item| partial(item, beta)).collect();
-            value.set("items", Value::Array(items));
-        }
-        Form::Plain | Form::Discovery { .. } => {
-            value.set("kind", resource.list_kind.as_ref());
-            value.set("apiVersion", resource.api_version());
-            let strip = |mut item: Value| {
-                if !resource.custom {
-                    item.remove("kind");
-                    item.remove("apiVersion");
-                }
-                item
-            };
-            value.set("items", Value::Array(items.into_iter().map(strip).collect()));
-        }
-    }
-    value.set("metadata", list_metadata(&list));
-    Ok(match accepted.format {
-        Format::Protobuf => {
-            let plain = accepted.form == Form::Plain;
-            let item = if plain { resource.schema.name.as_ref() } else { PARTIAL_TYPE };
-            full(StatusCode::OK, PROTOBUF, protobuf(&format!("{item}List"), &value)?)
-        }
-        Format::Yaml => full(StatusCode::OK, "application/yaml", yaml::encode(&value)),
-        Format::Json => full(StatusCode::OK, "application/json", value.to_bytes()),
-    })
-}
-
 /// A value of a built-in type in protobuf.
 fn protobuf(name: &str, value: &Value) -> Result<Vec<u8>, ApiError> {
     let ty = api::schema::find(name).ok_or_else(super::negotiate::refused)?;
@@ -291,18 +227,11 @@ fn protobuf(name: &str, value: &Value) -> Result<Vec<u8>, ApiError> {
 /// One watch event in protobuf, with its length in front.
 pub(crate) fn protobuf_event(event: &Event, resource: &Resource, form: Form) -> Vec<u8> {
     if let Form::Metadata { beta, .. } = form {
-        let value = json::parse(&event.json).unwrap_or(Value::Null);
-        let object = protobuf(PARTIAL_TYPE, &partial(&value, beta));
+        let object = protobuf(PARTIAL_TYPE, &partial(&event.entry.parse(), beta));
         return frame_event(event.kind.name(), &object.unwrap_or_default());
     }
     let encode = |value: &Value| proto::encode(value, &resource.schema);
-    match &event.entry {
-        Some(entry) => frame_event(event.kind.name(), entry.protobuf(encode)),
-        None => {
-            let value = json::parse(&event.json).unwrap_or(Value::Null);
-            frame_event(event.kind.name(), &encode(&value))
-        }
-    }
+    frame_event(event.kind.name(), event.entry.protobuf(encode))
 }
 
 /// An error event in protobuf.
@@ -315,19 +244,13 @@ pub(crate) fn protobuf_status_event(status: &Value) -> Vec<u8> {
 /// in front, in four bytes.
 fn frame_event(kind: &str, object: &[u8]) -> Vec<u8> {
     let mut extension = Vec::with_capacity(object.len() + 8);
-    field(1, object, &mut extension);
+    proto::put_bytes(1, object, &mut extension);
     let mut event = Vec::with_capacity(extension.len() + 24);
-    field(1, kind.as_bytes(), &mut event);
-    field(2, &extension, &mut event);
+    proto::put_bytes(1, kind.as_bytes(), &mut event);
+    proto::put_bytes(2, &extension, &mut event);
     let mut framed = u32::try_from(event.len()).unwrap_or(u32::MAX).to_be_bytes().to_vec();
     framed.extend_from_slice(&event);
     framed
-}
-
-fn field(number: u32, bytes: &[u8], out: &mut Vec<u8>) {
-    prost::encoding::encode_key(number, prost::encoding::WireType::LengthDelimited, out);
-    prost::encoding::encode_varint(bytes.len() as u64, out);
-    out.extend_from_slice(bytes);
 }
 
 /// The body of a DELETE: DeleteOptions, in either encoding.
@@ -367,9 +290,7 @@ mod tests {
             r#"{"kind":"Pod","apiVersion":"v1","metadata":{"name":"a"},"spec":{"nodeName":"n"}}"#;
         let event = Event {
             kind: EventKind::Added,
-            revision: 1,
-            json: json.into(),
-            entry: None,
+            entry: crate::storage::entry::Entry::served(json.into(), 1),
             initial_end: false,
         };
         for (form, kind) in [

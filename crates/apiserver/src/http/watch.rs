@@ -114,13 +114,13 @@ struct Encoder {
 impl Encoder {
     /// An event and those that are ready behind it.
     fn batch(&mut self, watcher: &mut Watcher, first: Event) -> (Bytes, bool) {
-        let (mut bytes, mut events) = (first.json.len() + FRAME_BYTES, vec![first]);
+        let (mut bytes, mut events) = (first.entry.bytes.len() + FRAME_BYTES, vec![first]);
         let mut failure = None;
         while bytes < CHUNK_BYTES {
             let Ok(Some(event)) = watcher.try_next().map_err(|error| failure = Some(error)) else {
                 break;
             };
-            bytes += event.json.len() + FRAME_BYTES;
+            bytes += event.entry.bytes.len() + FRAME_BYTES;
             events.push(event);
         }
         let mut out = BytesMut::with_capacity(bytes);
@@ -144,12 +144,12 @@ impl Encoder {
         let rendered = match self.accepted.form {
             Form::Plain | Form::Discovery { .. } => None,
             Form::Metadata { beta, .. } => {
-                let value = api::codec::json::parse(&event.json).unwrap_or(Value::Null);
+                let value = event.entry.parse();
                 Some(render::partial(&value, beta).to_bytes())
             }
             Form::Table { beta } => Some(self.table(watcher, event, beta)),
         };
-        let object = rendered.as_deref().unwrap_or(&event.json);
+        let object = rendered.as_deref().unwrap_or(&event.entry.bytes);
         out.extend_from_slice(b"{\"type\":\"");
         out.extend_from_slice(event.kind.name().as_bytes());
         out.extend_from_slice(b"\",\"object\":");
@@ -158,7 +158,7 @@ impl Encoder {
     }
 
     fn table(&mut self, watcher: &Watcher, event: &Event, beta: bool) -> Vec<u8> {
-        let value = api::codec::json::parse(&event.json).unwrap_or(Value::Null);
+        let value = event.entry.parse();
         let resource = &watcher.resource;
         let rows = if event.kind == EventKind::Bookmark {
             Vec::new()

@@ -171,7 +171,7 @@ impl Api {
             };
             match self.delete_one(&one, options).await {
                 // Shown as it was found.
-                Ok(_) => Ok(Some(list::serve(&request.resource, &entry))),
+                Ok(_) => Ok(Some(list::served(&request.resource, entry))),
                 Err(ApiError::NotFound { .. }) => Ok(None),
                 Err(error) => Err(error),
             }

@@ -165,7 +165,7 @@ impl Api {
             value.remove_at(&["metadata", "resourceVersion"]);
             return Ok(value.to_bytes().into());
         }
-        Ok(super::list::serve(resource, &entry))
+        Ok(super::list::served(resource, entry).bytes.clone())
     }
 
     /// An object ready to be stored, in the version for that.

@@ -58,6 +58,11 @@ impl Filter {
         self.fields.pinned("metadata.name")
     }
 
+    /// The one node whose objects can pass, if there is just one. Names in custom objects may be any text.
+    pub(crate) fn node(&self) -> Option<&str> {
+        self.fields.pinned("spec.nodeName").filter(|node| !node.is_empty() && !self.resource.custom)
+    }
+
     /// Whether this object passes.
     pub(crate) fn passes(&self, entry: &Entry) -> bool {
         if self.is_empty() {
@@ -116,18 +121,14 @@ pub(crate) fn parsed(resource: &Resource, entry: &Entry) -> Value {
     value
 }
 
-/// An object's bytes as this resource serves them: as they are, unless stored in another version.
-pub(crate) fn serve(resource: &Resource, entry: &Entry) -> Bytes {
-    if resource.custom {
-        // Other versions were converted before.
-        return entry.bytes.clone();
-    }
+/// An object as this resource serves it: as it is, unless stored in another version. Custom ones were converted before.
+pub(crate) fn served(resource: &Resource, entry: Arc<Entry>) -> Arc<Entry> {
     let other =
         resource.storage_group != resource.group || resource.storage_version != resource.version;
-    if other || resource.from_storage.is_some() {
-        return parsed(resource, entry).to_bytes().into();
+    if !resource.custom && (other || resource.from_storage.is_some()) {
+        return Entry::other(&parsed(resource, &entry), entry.revision);
     }
-    entry.bytes.clone()
+    entry
 }
 
 /// Reads a resourceVersion.
@@ -238,7 +239,7 @@ impl Api {
         let resource = &request.resource;
         Ok(List {
             revision: page.revision,
-            items: page.entries.iter().map(|(_, entry)| serve(resource, entry)).collect(),
+            items: page.entries.into_iter().map(|(_, entry)| served(resource, entry)).collect(),
             continue_token: page.continue_token,
             remaining: page.remaining,
         })
@@ -294,9 +295,7 @@ impl Api {
         } else if let (Some(name), true) =
             (filter.name(), !resource.namespaced || !prefix.is_empty())
         {
-            let key = shelf_key(resource, &request.namespace, name);
-            let found = shelf.get(&key).map(|entry| (key.into(), entry));
-            (found.into_iter().collect(), revision)
+            shelf.within(&shelf_key(resource, &request.namespace, name))
         } else {
             shelf.snapshot(&prefix, &after)
         };

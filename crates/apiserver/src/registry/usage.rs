@@ -155,10 +155,10 @@ impl Api {
         let measured = found.iter().filter_map(|subject| {
             measured(&request.resource, subject, read.get(&node_of(subject))?)
         });
-        let mut items = measured.map(|object| object.to_bytes().into());
+        let mut items = measured.map(|object| Entry::other(&object, revision));
         if single {
-            let json = items.next().ok_or_else(|| request.not_found())?;
-            return Ok(Outcome::object(json, false));
+            let entry = items.next().ok_or_else(|| request.not_found())?;
+            return Ok(Outcome::object(entry.bytes.clone(), false));
         }
         let (items, continue_token) = (items.collect(), String::new());
         Ok(Outcome::List(List { revision, items, continue_token, remaining: None }))

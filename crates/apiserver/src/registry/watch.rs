@@ -5,13 +5,14 @@ use std::sync::Arc;
 
 use api::catalog::Resource;
 use api::error::ApiError;
-use bytes::Bytes;
+use tokio::sync::oneshot::error::TryRecvError;
 
-use super::list::{Filter, parse_version, serve};
+use super::list::{Filter, parse_version, served};
 use super::{Api, forms, shelf_key};
 use crate::request::{ListOptions, Outcome, Request, WatchOptions};
 use crate::storage::cache::{Cache, Change, Next, Shelf};
 use crate::storage::entry::Entry;
+use crate::storage::sleepers::{Alarm, Interest};
 
 /// Changes taken from the shelf at once.
 const BATCH_CHANGES: usize = 256;
@@ -41,11 +42,8 @@ impl EventKind {
 #[derive(Debug, Clone)]
 pub(crate) struct Event {
     pub(crate) kind: EventKind,
-    pub(crate) revision: i64,
-    /// The object; for a bookmark, an object with only a resourceVersion.
-    pub(crate) json: Bytes,
-    /// What the object is kept in, where it is served as it is kept: other encodings are shared there.
-    pub(crate) entry: Option<Arc<Entry>>,
+    /// The object as it is served; for a bookmark, one with only a resourceVersion.
+    pub(crate) entry: Arc<Entry>,
     /// The bookmark that ends the initial events.
     pub(crate) initial_end: bool,
 }
@@ -56,7 +54,9 @@ pub(crate) struct Watcher {
     pub(crate) resource: Arc<Resource>,
     shelf: Arc<Shelf>,
     cache: Arc<Cache>,
-    reached: tokio::sync::watch::Receiver<i64>,
+    interest: Interest,
+    /// Set while it has seen all that concerns it.
+    alarm: Option<Alarm>,
     filter: Filter,
     /// Key prefix, or the one key.
     scope: String,
@@ -78,11 +78,20 @@ impl Watcher {
             if let Some(event) = self.ready.pop_front() {
                 return Ok(event);
             }
-            self.reached.mark_unchanged();
-            if !self.pull().await? && self.reached.changed().await.is_err() {
-                return Err(ApiError::Unavailable("shutting down".into()));
+            if let Some(alarm) = &mut self.alarm {
+                let first = alarm.await;
+                self.wake(first.ok());
+            }
+            if !self.pull().await? {
+                self.alarm = self.shelf.sleep(self.at, &self.interest);
             }
         }
+    }
+
+    /// Ends the sleep, and passes over all before the `first` change of interest.
+    fn wake(&mut self, first: Option<i64>) {
+        self.alarm = None;
+        self.at = first.map_or(self.at, |first| self.at.max(first - 1));
     }
 
     /// The next event if there is one already.
@@ -139,7 +148,11 @@ impl Watcher {
     pub(crate) fn bookmark(&mut self) -> Option<Event> {
         // What the cache has reached before the shelf was seen empty.
         let revision = self.cache.revision();
-        if !self.ready.is_empty() || self.shelf.changed() > self.at {
+        match self.alarm.as_mut().map(Alarm::try_recv) {
+            None | Some(Err(TryRecvError::Empty)) => {}
+            Some(first) => self.wake(first.ok()),
+        }
+        if !self.ready.is_empty() || (self.alarm.is_none() && self.shelf.changed() > self.at) {
             return None;
         }
         self.at = self.at.max(revision);
@@ -161,17 +174,14 @@ impl Watcher {
         Some(match (&change.before, kind, change.deleted) {
             // Out of the selection, not gone: the object as it last passed, under the new revision.
             (Some(before), EventKind::Deleted, false) => {
-                self.show(kind, &before.at(change.revision))
+                self.show(kind, before.at(change.revision))
             }
-            _ => self.show(kind, &change.entry),
+            _ => self.show(kind, change.entry.clone()),
         })
     }
 
-    fn show(&self, kind: EventKind, entry: &Arc<Entry>) -> Event {
-        let json = serve(&self.resource, entry);
-        let as_kept = json.as_ptr() == entry.bytes.as_ptr();
-        let (revision, entry) = (entry.revision, as_kept.then(|| entry.clone()));
-        Event { kind, revision, json, entry, initial_end: false }
+    fn show(&self, kind: EventKind, entry: Arc<Entry>) -> Event {
+        Event { kind, entry: served(&self.resource, entry), initial_end: false }
     }
 
     fn in_scope(&self, key: &str) -> bool {
@@ -192,7 +202,7 @@ fn bookmark(resource: &Resource, revision: i64, initial_end: bool) -> Event {
         resource.api_version(),
         resource.kind
     );
-    Event { kind: EventKind::Bookmark, revision, json: json.into(), entry: None, initial_end }
+    Event { kind: EventKind::Bookmark, entry: Entry::served(json.into(), revision), initial_end }
 }
 
 fn too_old(revision: i64) -> ApiError {
@@ -218,9 +228,14 @@ impl Api {
             _ if namespace.is_empty() => String::new(),
             _ => format!("{namespace}/"),
         };
+        let interest = match filter.node() {
+            Some(node) => Interest::Node(node.into()),
+            None => Interest::Scope(scope.as_str().into()),
+        };
         let mut watcher = Watcher {
             resource: resource.clone(),
-            reached: shelf.follow(),
+            interest,
+            alarm: None,
             cache: self.cache.clone(),
             shelf,
             filter,
@@ -250,16 +265,13 @@ impl Api {
 
     /// Puts the present objects in front of what will change.
     async fn initial(&self, watcher: &mut Watcher, options: &WatchOptions) -> Result<(), ApiError> {
-        let prefix =
-            if watcher.scope.ends_with('/') { watcher.scope.clone() } else { String::new() };
-        let (found, changed) = watcher.shelf.snapshot(&prefix, "");
+        let (found, changed) = watcher.shelf.within(&watcher.scope);
         let newest = changed.max(watcher.at);
         watcher.at = newest;
-        let found = found.into_iter().filter(|(key, _)| watcher.in_scope(key));
-        let found = found.map(|(_, entry)| entry).collect();
+        let found = found.into_iter().map(|(_, entry)| entry).collect();
         for entry in forms::shown(&self.cache, &watcher.resource, found).await? {
             if watcher.filter.passes(&entry) {
-                watcher.ready.push_back(watcher.show(EventKind::Added, &entry));
+                watcher.ready.push_back(watcher.show(EventKind::Added, entry));
             }
         }
         if options.initial_events == Some(true) {

@@ -10,14 +10,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use compact_str::CompactString;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
 use super::entry::Entry;
 use super::keys;
+use super::sleepers::{Alarm, Interest, Sleepers};
 
 /// Recent changes kept per resource, for watches that start or go on in the past.
 const LOG_EVENTS_MAX: usize = 8192;
+/// Fewer where the states that they replaced are more than this.
+const LOG_BYTES_MAX: usize = 64 << 20;
 /// How long a read waits for the cache to catch up with the store.
 const WAIT_MAX: Duration = Duration::from_secs(3);
 
@@ -36,17 +39,25 @@ pub(crate) struct Change {
     pub(crate) deleted: bool,
 }
 
+impl Change {
+    fn replaced_bytes(&self) -> usize {
+        self.before.as_ref().map_or(0, |before| before.bytes.len())
+    }
+}
+
 /// The objects and recent changes of one resource.
 #[derive(Debug)]
 pub(crate) struct Shelf {
     state: RwLock<State>,
     reached: watch::Sender<i64>,
+    sleepers: Mutex<Sleepers>,
 }
 
 #[derive(Debug, Default)]
 struct State {
     objects: BTreeMap<CompactString, Arc<Entry>>,
     log: VecDeque<Arc<Change>>,
+    log_bytes: usize,
     /// Watches may start at or after this revision.
     log_since: i64,
     /// The revision of the last change of this resource.
@@ -55,25 +66,33 @@ struct State {
 
 impl State {
     /// Puts an object in its place, or takes it away.
-    fn apply(&mut self, revision: i64, key: &str, entry: Option<Arc<Entry>>) {
+    fn apply(
+        &mut self,
+        revision: i64,
+        key: &str,
+        entry: Option<Arc<Entry>>,
+    ) -> Option<Arc<Change>> {
         let change = match entry {
             Some(entry) => {
                 let before = self.objects.insert(key.into(), entry.clone());
                 Change { revision, key: key.into(), entry, before, deleted: false }
             }
             None => {
-                let Some(before) = self.objects.remove(key) else { return };
+                let before = self.objects.remove(key)?;
                 let entry = before.at(revision);
                 Change { revision, key: key.into(), entry, before: Some(before), deleted: true }
             }
         };
+        self.log_bytes += change.replaced_bytes();
         self.log.push_back(Arc::new(change));
         self.changed = revision;
-        if self.log.len() > LOG_EVENTS_MAX
+        while (self.log.len() > LOG_EVENTS_MAX || self.log_bytes > LOG_BYTES_MAX)
             && let Some(oldest) = self.log.pop_front()
         {
+            self.log_bytes -= oldest.replaced_bytes();
             self.log_since = oldest.revision;
         }
+        self.log.back().cloned()
     }
 }
 
@@ -89,7 +108,11 @@ pub(crate) enum Next {
 impl Shelf {
     fn new(since: i64) -> Self {
         let state = State { log_since: since, ..State::default() };
-        Self { state: RwLock::new(state), reached: watch::Sender::new(0) }
+        Self {
+            state: RwLock::new(state),
+            reached: watch::Sender::new(0),
+            sleepers: Mutex::default(),
+        }
     }
 
     /// One object by `namespace/name` or `name`.
@@ -119,6 +142,16 @@ impl Shelf {
         (found, state.changed)
     }
 
+    /// The objects of a scope (see [`Interest::Scope`]), with the revision of the last change that they show.
+    pub(crate) fn within(&self, scope: &str) -> (Vec<(CompactString, Arc<Entry>)>, i64) {
+        if scope.is_empty() || scope.ends_with('/') {
+            return self.snapshot(scope, "");
+        }
+        let state = self.state.read();
+        let found = state.objects.get(scope).map(|entry| (scope.into(), entry.clone()));
+        (found.into_iter().collect(), state.changed)
+    }
+
     /// How many objects there are.
     pub(crate) fn len(&self) -> usize {
         self.state.read().objects.len()
@@ -135,6 +168,9 @@ impl Shelf {
         if revision < state.log_since {
             return Next::Gone;
         }
+        if revision >= state.changed {
+            return Next::Changes(Vec::new());
+        }
         let start = state.log.partition_point(|change| change.revision <= revision);
         let mut end = (start + most).min(state.log.len());
         while end > start
@@ -144,6 +180,12 @@ impl Shelf {
             end += 1;
         }
         Next::Changes(state.log.range(start..end).cloned().collect())
+    }
+
+    /// Sets an alarm for a watcher that has seen all up to `revision`; none if there is more to see already.
+    pub(crate) fn sleep(&self, revision: i64, interest: &Interest) -> Option<Alarm> {
+        let state = self.state.read();
+        (state.changed <= revision).then(|| self.sleepers.lock().add(interest))
     }
 
     /// Tells of changes: the receiver's value is the revision of the last one.
@@ -158,15 +200,20 @@ impl Shelf {
         let entry = |raw: &Raw| raw.value.as_ref().map(|value| Entry::new(value, raw.revision));
         let entries: Vec<Option<Arc<Entry>>> = changes.iter().map(|(.., raw)| entry(raw)).collect();
         let mut state = self.state.write();
+        let mut applied = Vec::with_capacity(changes.len());
         for ((_, key, raw), entry) in changes.iter().zip(entries) {
-            state.apply(raw.revision, key, entry);
+            applied.extend(state.apply(raw.revision, key, entry));
         }
+        drop(state);
+        let mut sleepers = self.sleepers.lock();
+        applied.iter().for_each(|change| sleepers.wake(change));
     }
 
     /// Starts over: watches from before `revision` are gone.
     fn reset(&self, revision: i64, objects: BTreeMap<CompactString, Arc<Entry>>) {
         let mut state = self.state.write();
-        *state = State { objects, log: VecDeque::new(), log_since: revision, changed: revision };
+        *state = State { objects, log_since: revision, changed: revision, ..State::default() };
+        *self.sleepers.lock() = Sleepers::default();
     }
 }
 
@@ -346,5 +393,32 @@ mod tests {
         assert_eq!(cache.place("/registry/services/specs/ns/a"), Some(("services/specs", "ns/a")));
         assert_eq!(cache.place("/registry/ex.com/widgets/ns/a"), Some(("ex.com/widgets", "ns/a")));
         assert_eq!(cache.place("/elsewhere/pods/a"), None);
+    }
+
+    #[test]
+    fn a_change_wakes_only_those_whom_it_may_concern() {
+        let cache = cache();
+        let shelf = cache.shelf("pods");
+        let scopes = ["", "ns/", "ns/b", "n/", "ns/c"].map(|scope| Interest::Scope(scope.into()));
+        let nodes = ["n1", "n"].map(|node| Interest::Node(node.into()));
+        let mut alarms: Vec<_> =
+            scopes.iter().chain(&nodes).flat_map(|i| shelf.sleep(0, i)).collect();
+        let bound = r#"{"metadata":{},"spec":{"nodeName":"n1"}}"#;
+        let put = |at, key, pod| raw(at, &format!("/registry/pods/{key}"), Some(pod));
+        cache.apply(&[put(1, "x/a", "{}"), put(2, "ns/a", "{}"), put(3, "ns/b", bound)], 3);
+        let rung: Vec<_> = alarms.iter_mut().map(|alarm| alarm.try_recv().unwrap_or(0)).collect();
+        assert_eq!(rung, [1, 2, 3, 0, 0, 3, 0]);
+        assert!(shelf.sleep(2, &nodes[1]).is_none());
+        cache.load(9, Vec::new());
+        assert_eq!(alarms[6].try_recv(), Err(tokio::sync::oneshot::error::TryRecvError::Closed));
+    }
+
+    #[test]
+    fn of_large_objects_fewer_changes_are_kept() {
+        let cache = cache();
+        let large = format!(r#"{{"metadata":{{}},"x":"{}"}}"#, "x".repeat(LOG_BYTES_MAX / 64));
+        (1..=100).for_each(|at| cache.apply(&[raw(at, "/registry/pods/ns/a", Some(&large))], at));
+        assert!(matches!(cache.shelf("pods").after(30, 1), Next::Gone));
+        assert!(matches!(cache.shelf("pods").after(40, 1), Next::Changes(_)));
     }
 }

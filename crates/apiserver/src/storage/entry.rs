@@ -35,7 +35,8 @@ impl Entry {
         Self::served(splice_revision(stored, revision), revision)
     }
 
-    fn served(bytes: Bytes, revision: i64) -> Arc<Self> {
+    /// From JSON that has its resourceVersion.
+    pub(crate) fn served(bytes: Bytes, revision: i64) -> Arc<Self> {
         let (labels, tree, protobuf) = (OnceLock::new(), OnceLock::new(), OnceLock::new());
         Arc::new(Self { revision, bytes, labels, tree, protobuf, forms: Mutex::default() })
     }
@@ -96,7 +97,7 @@ impl Entry {
         Arc::clone(self.tree.get_or_init(|| Arc::new(self.parse())))
     }
 
-    /// The object in protobuf, made for the first watcher that wants it and kept for the others.
+    /// The object in protobuf, made for the first reader that wants it and kept for the others.
     pub(crate) fn protobuf(&self, encode: impl FnOnce(&Value) -> Vec<u8>) -> &Bytes {
         self.protobuf.get_or_init(|| encode(&self.parse()).into())
     }
