@@ -139,10 +139,10 @@ fn typed<T: Object>(object: Arc<dyn Kept>) -> Arc<T> {
     any.downcast().unwrap_or_else(|_| panic!("{} is cached as another type", T::KIND))
 }
 
-/// Index function: the uids of all owners.
+/// Index function: the uid of the owner that controls an object. Other owners only keep it from the garbage collector.
 pub fn owner_uids<T: Object>(object: &T) -> Vec<String> {
     let owners = object.metadata().owner_references.iter().flatten();
-    owners.map(|owner| owner.uid.clone()).collect()
+    owners.filter(|owner| owner.controller == Some(true)).map(|owner| owner.uid.clone()).collect()
 }
 
 /// Index function: namespace and name, with a slash between, of the Service whose endpoints a slice has.

@@ -54,3 +54,9 @@ PATCH pods/$p/status $running
 soon GET poddisruptionbudgets/x -> 200 {status: {expectedPods: 1, disruptionsAllowed: 1}}
 POST jobs {metadata: {name: j}, spec: {template: {metadata: {labels: {app: x}}, spec: {restartPolicy: Never, $c}}}}
 soon GET poddisruptionbudgets/x -> 200 {status: {disruptionsAllowed: 0, conditions: [{reason: SyncFailed}]}}
+
+## An owner that is not a pod's controller leaves it alone
+POST replicasets {metadata: {name: x}, spec: {replicas: 0, $x}} -> 201 {metadata: {uid: "=>uid"}}
+POST pods {metadata: {name: a, ownerReferences: [{apiVersion: apps/v1, kind: ReplicaSet, name: x, uid: $uid}]}, spec: {$c}}
+PATCH replicasets/x $next
+still GET pods/a -> 200 {metadata: {ownerReferences: [{}]}}
