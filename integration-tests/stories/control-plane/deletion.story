@@ -118,3 +118,10 @@ DELETE secrets/a {propagationPolicy: Orphan, orphanDependents: true} -> 422
 DELETE secrets/a {preconditions: {uid: $uid}} -> $going
 PATCH secrets/a {metadata: {finalizers: [a.io/b, a.io/c]}} -> 422
 PATCH secrets/a {metadata: {deletionTimestamp: null}} -> $going
+
+## A dependent with the finalizer orphan leaves its own dependents
+POST secrets {metadata: {name: a}} -> $made
+POST secrets {metadata: {name: b, finalizers: [orphan], ownerReferences: [{apiVersion: v1, kind: Secret, name: a, uid: $uid}]}} -> $made
+POST secrets {metadata: {name: c, ownerReferences: [{apiVersion: v1, kind: Secret, name: b, uid: $uid}]}}
+DELETE secrets/a
+soon GET secrets -> 200 {items: [{metadata: {name: c, ownerReferences: null}}]}

@@ -264,7 +264,13 @@ impl Graph {
             // Perhaps a circle, in which each would wait for the next.
             steps.push(Step::Unblock { kind, key, uid: uid.clone() });
         }
-        let propagation = if waits { "Foreground" } else { "Background" };
+        // A policy takes the finalizers of the others off, so the object's own choice is repeated.
+        let has = |finalizer| node.finalizers.iter().any(|f| f == finalizer);
+        let propagation = match waits || has(FOREGROUND) {
+            true => "Foreground",
+            false if has(ORPHAN) => "Orphan",
+            false => "Background",
+        };
         steps.push(Step::Delete { node: node.clone(), uid, propagation, gone });
         steps
     }
