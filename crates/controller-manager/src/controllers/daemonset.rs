@@ -18,7 +18,7 @@ use serde_json::json;
 use crate::pods::{
     adopters, available_in, claim, inherited, is_controlled, is_ready, orphans, phase, picks, share,
 };
-use crate::revisions::{self, HASH, hash_of};
+use crate::revisions::{self, HASH, Newest, hash_of};
 
 /// Pods created or deleted at once.
 const BURST_PODS: usize = 250;
@@ -126,6 +126,10 @@ impl Controller for DaemonSets {
             let count = json!({"collisionCount": collisions.unwrap_or(0) + 1});
             return plan.status(set, count);
         };
+        let relabelled = relabel(&own, &seen.revisions, &newest);
+        if !relabelled.is_empty() {
+            return relabelled;
+        }
         let turn = Turn { set, hash: &newest.hash, by_node: &by_node, nodes: &seen.nodes, now };
         let (mut create, mut delete, wait) = turn.missing_and_extra();
         let rolled = spec.update_strategy.as_ref().and_then(|s| s.type_.as_deref());
@@ -167,6 +171,16 @@ impl Controller for DaemonSets {
     fn refused(seen: &Seen, _: &Error, now: Timestamp) -> Plan {
         Self::reconcile(seen, now).statuses()
     }
+}
+
+/// Pods of a duplicate of the newest revision are up to date: they get its hash instead of being replaced.
+fn relabel(own: &[Arc<Pod>], history: &[Arc<ControllerRevision>], newest: &Newest) -> Plan {
+    let kept = history.iter().find(|r| r.metadata.name.as_ref() == Some(&newest.name));
+    let same = history.iter().filter(|r| kept.is_some_and(|kept| kept.data == r.data));
+    let hashes: Vec<_> = same.map(|r| revisions::hash(r)).filter(|h| *h != newest.hash).collect();
+    Plan::new().each(own.iter().filter(|pod| hashes.contains(&hash_of(pod))), |pod| {
+        Action::merge(&**pod, json!({"metadata": {"labels": {HASH: newest.hash}}}))
+    })
 }
 
 /// The pods by the node that they are for.

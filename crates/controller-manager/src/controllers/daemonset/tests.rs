@@ -189,3 +189,15 @@ fn old_history_goes() {
     let kept: Vec<i64> = cluster.revisions.iter().map(|r| r.revision).collect();
     assert_eq!(kept, [4, 5, 6]);
 }
+
+#[test]
+fn a_duplicate_revision_replaces_no_pod() {
+    let mut cluster = Cluster::new(&["a"], json!({}));
+    cluster.step();
+    let mut copy = ControllerRevision { revision: 2, ..(*cluster.revisions[0]).clone() };
+    copy.metadata.name = Some("copy".into());
+    copy.metadata.labels = Some([(HASH.to_owned(), "copy".to_owned())].into());
+    cluster.revisions.push(Arc::new(copy));
+    let label = json!({"metadata": {"labels": {HASH: "copy"}}});
+    assert_eq!(cluster.plan().actions, [Action::merge(&*cluster.pods[0], label)]);
+}
