@@ -25,6 +25,7 @@ use crate::pods::{
 use conditions::Conditions;
 use policy::Verdict;
 
+mod backoff;
 mod conditions;
 mod indexes;
 mod policy;
@@ -36,10 +37,6 @@ const TRACKING: &str = "batch.kubernetes.io/job-tracking";
 const BURST_PODS: usize = 500;
 /// As many uids wait in the status at a time.
 const UNCOUNTED_MAX: usize = 500;
-/// A pod that failed is replaced after this, twice as much after each further failure, …
-const BACKOFF_FIRST_S: i64 = 10;
-/// … and at the latest after this.
-const BACKOFF_MOST_S: i64 = 600;
 
 /// A Job and its pods.
 #[derive(Debug)]
@@ -216,7 +213,8 @@ impl<'a> Turn<'a> {
             tracked(pod) && !counts.release.iter().any(|r| r.metadata.uid == pod.metadata.uid)
         });
         let over = alive == 0 && active.is_empty() && terminating == 0 && !waiting && !tracked;
-        let plan = self.write(plan, &counts, end, over, terminating);
+        let record = self.record_failures().filter(|_| end.is_none());
+        let plan = self.write(plan, &counts, end, over, terminating).maybe(record);
         let plan = plan.each(&counts.release, |pod| untrack(pod));
         let mut plan = Plan { actions: [plan.actions, deeds.actions].concat(), ..plan };
         for wait in [deeds.requeue_after, self.deadline()].into_iter().flatten() {
@@ -491,42 +489,6 @@ impl<'a> Turn<'a> {
             }
         }
         plan
-    }
-
-    /// How long to wait after the failures since the last success, or after those of one index.
-    fn backoff(&self, index: Option<i32>) -> Option<Duration> {
-        let ends = |wanted: &dyn Fn(&Pod) -> bool| {
-            let of = |pod: &Pod| index.is_none_or(|index| indexes::of(pod) == Some(index));
-            let pods = self.pods.iter().filter(|pod| of(pod) && wanted(pod));
-            pods.map(|pod| self.ended_at(pod)).collect::<Vec<i64>>()
-        };
-        let last_success = ends(&|pod| phase(pod) == "Succeeded").into_iter().max();
-        // Also those that the policy ignores: what fails at once must not be made again at once for ever.
-        let mut failures = ends(&|pod| self.has_failed(pod));
-        failures.retain(|at| last_success.is_none_or(|success| *at >= success));
-        let last = failures.iter().max()?;
-        let count = match index {
-            Some(index) => self.failures_of(index).iter().sum(),
-            None => i32::try_from(failures.len()).unwrap_or(i32::MAX),
-        };
-        let delay = (BACKOFF_FIRST_S << (count - 1).clamp(0, 10)).min(BACKOFF_MOST_S);
-        let left = last + delay - self.now.as_second();
-        (left > 0).then(|| Duration::from_secs(left.unsigned_abs()))
-    }
-
-    /// When a pod ended: its last container's end, or as near as is known.
-    fn ended_at(&self, pod: &Pod) -> i64 {
-        let statuses = pod.status.iter().flat_map(|s| s.container_statuses.iter().flatten());
-        let ends =
-            statuses.filter_map(|c| c.state.as_ref()?.terminated.as_ref()?.finished_at.as_ref());
-        let last = ends.map(|t| t.0).max();
-        let (meta, seconds) = (&pod.metadata, jiff::SignedDuration::from_secs);
-        let grace = seconds(meta.deletion_grace_period_seconds.unwrap_or(0));
-        let last = last.or_else(|| meta.deletion_timestamp.as_ref()?.0.checked_sub(grace).ok());
-        let ready =
-            crate::pods::condition(pod, "Ready").and_then(|c| c.last_transition_time.as_ref());
-        let last = last.or_else(|| ready.map(|t| t.0));
-        last.map_or(self.now, |t| t.min(self.now)).as_second()
     }
 
     /// A new pod, of an index if the Job has them.

@@ -70,6 +70,10 @@ impl Cluster {
                 pod.status = serde_json::from_value(json!({"phase": "Running"})).unwrap();
                 self.pods.push(Arc::new(pod));
             }
+            Op::Patch { patch: client::Patch::Merge(change), .. } => {
+                let annotations = change["metadata"]["annotations"].clone();
+                self.job.metadata.annotations = serde_json::from_value(annotations).ok();
+            }
             Op::Patch { key, .. } => {
                 for pod in self.pods.iter_mut().filter(|p| named(p, &key)) {
                     Arc::make_mut(pod).metadata.finalizers = None;
@@ -173,6 +177,19 @@ fn failures_are_tried_again_later_and_not_for_ever() {
     cluster.settle();
     assert_eq!(cluster.counts(), (0, 0, 2));
     assert_eq!(cluster.reason("Failed").as_deref(), Some("BackoffLimitExceeded"));
+}
+
+#[test]
+fn the_back_off_outlasts_deleted_pods_and_ends_with_a_success() {
+    let mut cluster = cluster(json!({"completions": 2}));
+    for (code, wait_s) in [(1, 10), (1, 20), (1, 40), (0, 0), (1, 10)] {
+        cluster.settle();
+        cluster.end_all(code);
+        cluster.settle();
+        cluster.pods.retain(|pod| !is_ended(pod));
+        assert_eq!(cluster.plan().requeue_after.unwrap_or_default().as_secs(), wait_s);
+        cluster.now += 100;
+    }
 }
 
 #[test]
