@@ -86,3 +86,10 @@ $job, $two}}
 soon $pending -> 200 {items: [$p, $q]}
 PATCH jobs/x {spec: {completions: 1, parallelism: 1}}
 soon GET pods -> 200 {items: [{metadata: {name: $p}, spec: {hostname: x-0}}]}
+
+## A pod that is adopted again is still tracked
+$job}}
+soon $pending -> 200 {items: [$p]}
+PATCH pods/$p {metadata: {ownerReferences: null}}
+soon GET pods/$p -> 200 {metadata: {ownerReferences: [{}]}}
+still GET pods/$p -> 200 {metadata: {finalizers: [batch.kubernetes.io/job-tracking]}}

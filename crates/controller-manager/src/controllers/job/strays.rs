@@ -10,6 +10,9 @@ use serde_json::json;
 
 use super::{TRACKING, elsewhere, is_finished};
 
+/// What takes finalizers away in a strategic patch.
+const UNFINALIZE: &str = "$deleteFromPrimitiveList/finalizers";
+
 /// The controller.
 #[derive(Debug)]
 pub struct StrayPods;
@@ -47,8 +50,15 @@ impl Controller for StrayPods {
     }
 
     fn reconcile((pod, counted): &Self::Seen, _: Timestamp) -> Plan {
-        let free: Option<Action> = (!*counted).then(|| untrack(pod));
-        Plan::new().maybe(free)
+        // A Job may be adopting it just now, and needs the finalizer then.
+        let version = &pod.metadata.resource_version;
+        let free = || {
+            Action::strategic(
+                &**pod,
+                json!({"metadata": {"resourceVersion": version, UNFINALIZE: [TRACKING]}}),
+            )
+        };
+        Plan::new().maybe((!*counted).then(free))
     }
 }
 
@@ -71,7 +81,7 @@ pub(super) fn tracking(mut plan: Plan) -> Plan {
 
 /// Takes the finalizer away.
 pub(super) fn untrack(pod: &Pod) -> Action {
-    let gone = json!({"metadata": {"$deleteFromPrimitiveList/finalizers": [TRACKING]}});
+    let gone = json!({"metadata": {UNFINALIZE: [TRACKING]}});
     Action::strategic(pod, gone)
 }
 
