@@ -547,4 +547,17 @@ mod tests {
         assert_eq!(tagged("a@sha256:1"), "a@sha256:1");
         assert_eq!(tagged("a:1"), "a:1");
     }
+
+    #[test]
+    fn a_resize_counts_with_the_larger_size_unless_it_is_infeasible() {
+        let one = |name, cpu| json!([{"name": name, "restartPolicy": "Always", "resources": {"requests": {"cpu": cpu}}}]);
+        for (reason, cpu) in [("Deferred", 11_000), ("Infeasible", 3000)] {
+            let ask = ask(json!({
+                "spec": {"nodeName": "n", "containers": one("c", "9"), "initContainers": one("s", "1")},
+                "status": {"containerStatuses": one("c", "1"), "initContainerStatuses": one("s", "2"),
+                    "conditions": [{"type": "PodResizePending", "status": "True", "reason": reason}]},
+            }));
+            assert_eq!(ask.takes.amounts.cpu, cpu, "{reason}");
+        }
+    }
 }

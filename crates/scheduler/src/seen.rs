@@ -17,7 +17,7 @@ pub const NODE: [&str; 5] =
     ["metadata.labels", "spec.taints", "spec.unschedulable", "status.allocatable", "status.images"];
 
 /// The parts of a pod that a [`Pod`] is read from.
-pub const POD: [&str; 38] = [
+pub const POD: [&str; 41] = [
     "metadata.creationTimestamp",
     "metadata.deletionTimestamp",
     "metadata.generation",
@@ -30,6 +30,7 @@ pub const POD: [&str; 38] = [
     "spec.containers.resources",
     "spec.containers.restartPolicy",
     "spec.initContainers.image",
+    "spec.initContainers.name",
     "spec.initContainers.ports",
     "spec.initContainers.resources",
     "spec.initContainers.restartPolicy",
@@ -52,6 +53,8 @@ pub const POD: [&str; 38] = [
     "status.conditions",
     "status.containerStatuses.name",
     "status.containerStatuses.resources",
+    "status.initContainerStatuses.name",
+    "status.initContainerStatuses.resources",
     "status.nominatedNodeName",
     "status.phase",
     "status.resourceClaimStatuses",
@@ -86,20 +89,34 @@ impl From<Read> for Pod {
         if let Some(spec) = spec.as_mut().filter(|spec| spec.node_name.is_some()) {
             // What others see of it stays, and what it takes of the node.
             spec.volumes.iter_mut().for_each(|all| all.retain(|v| v.claims()));
-            status.iter_mut().for_each(|status| status.conditions = None);
-            let told = status
-                .as_mut()
-                .and_then(|status| status.container_statuses.take())
-                .unwrap_or_default();
-            for container in &mut spec.containers {
-                let requests = |of: &Container| of.resources.as_ref()?.requests.clone();
-                let holds = told.iter().find(|told| told.name == container.name).and_then(requests);
-                if holds.is_some() && holds != requests(container) {
-                    container.holds = holds;
-                }
-            }
+            status.iter_mut().for_each(|status| resize(spec, status));
         }
         Self { metadata, spec, status }
+    }
+}
+
+/// Moves what the node says of the sizes of containers from the status to them (KEP-1287).
+fn resize(spec: &mut PodSpec, status: &mut PodStatus) {
+    let infeasible = status
+        .conditions
+        .take()
+        .iter()
+        .flatten()
+        .any(|c| c.type_ == "PodResizePending" && c.reason.as_deref() == Some("Infeasible"));
+    let told = [status.container_statuses.take(), status.init_container_statuses.take()];
+    for told in told.into_iter().flatten().flatten() {
+        let mut all = spec.containers.iter_mut().chain(spec.init_containers.iter_mut().flatten());
+        let Some((container, given)) = all.find(|c| c.name == told.name).zip(told.resources) else {
+            continue;
+        };
+        if infeasible {
+            // It will never get what it asks for.
+            container.resources = Some(given);
+        } else if given.requests.as_ref()
+            != container.resources.as_ref().and_then(|r| r.requests.as_ref())
+        {
+            container.holds = given.requests;
+        }
     }
 }
 
@@ -224,6 +241,7 @@ impl Volume {
 #[allow(missing_docs)] // as in the API
 pub struct PodStatus {
     pub container_statuses: Option<Vec<Container>>,
+    pub init_container_statuses: Option<Vec<Container>>,
     pub phase: Option<String>,
     pub start_time: Option<Time>,
     pub nominated_node_name: Option<String>,
