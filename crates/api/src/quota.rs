@@ -25,6 +25,11 @@ const PLAIN: [&str; 7] = [
 const DEMANDED: [&str; 6] =
     ["cpu", "limits.cpu", "limits.memory", "memory", "requests.cpu", "requests.memory"];
 
+/// After the name of a device class: how many of its devices are claimed.
+const DEVICES: &str = ".deviceclass.resource.k8s.io/devices";
+/// The most that a request for all devices can get.
+const DEVICES_MAX: i64 = 32;
+
 /// What an object of this resource uses.
 pub fn usage(group: &str, plural: &str, object: &Value) -> Usage {
     let mut used = Usage::new();
@@ -37,6 +42,7 @@ pub fn usage(group: &str, plural: &str, object: &Value) -> Usage {
         ("", "pods") => pod(object, &mut used),
         ("", "services") => service(&object["spec"], &mut used),
         ("", "persistentvolumeclaims") => claim(object, &mut used),
+        ("resource.k8s.io", "resourceclaims") => devices(&object["spec"], &mut used),
         _ => {}
     }
     used
@@ -138,10 +144,28 @@ fn claim(claim: &Value, used: &mut Usage) {
     }
 }
 
+/// Each request counts with the most that it may get of each class.
+fn devices(spec: &Value, used: &mut Usage) {
+    for request in spec["devices"]["requests"].items() {
+        let mut most = BTreeMap::new();
+        for way in request["firstAvailable"].items().iter().chain(request.get("exactly")) {
+            let count = most.entry(way["deviceClassName"].text()).or_insert(0);
+            *count = way["count"].as_int().filter(|n| *n > 0).unwrap_or(DEVICES_MAX).max(*count);
+        }
+        for (class, count) in most {
+            let sum = used.entry(format!("{class}{DEVICES}")).or_insert(Quantity::ZERO);
+            *sum = sum.plus(Quantity::of(count));
+        }
+    }
+}
+
 /// The resource that a quota's name counts: group and plural.
 pub fn counted(name: &str) -> (&str, &str) {
     if let Some(count) = name.strip_prefix("count/") {
         return count.split_once('.').map_or(("", count), |(plural, group)| (group, plural));
+    }
+    if name.ends_with(DEVICES) {
+        return ("resource.k8s.io", "resourceclaims");
     }
     let storage = name == "requests.storage"
         || name.ends_with(".storageclass.storage.k8s.io/requests.storage");

@@ -93,3 +93,10 @@ soon GET pods -> 200 {items: [{metadata: {deletionTimestamp: "=>at"}}, {}, {stat
 PATCH nodes/n1 {metadata: {labels: {open: null}}}
 PATCH nodes/n2 {metadata: {labels: {open: a}}}
 soon GET pods/c -> 200 {status: {nominatedNodeName: n2}}
+
+## A quota counts the most devices that a claim may get
+POST resourcequotas {metadata: {name: x}, spec: {hard: {g.deviceclass.resource.k8s.io/devices: 40}}}
+soon GET resourcequotas/x -> 200 {status: {used: {}}}
+POST resourceclaims {metadata: {name: a}, spec: {devices: {requests: [{name: a, exactly: {deviceClassName: g, allocationMode: All}},
+  {name: b, firstAvailable: [{name: a, deviceClassName: g, count: 3}, {name: b, deviceClassName: g}]}]}}}
+still GET resourcequotas/x -> 200 {status: {used: {g.deviceclass.resource.k8s.io/devices: "35"}}}
