@@ -2,6 +2,7 @@
 
 pub(crate) mod authenticate;
 pub(crate) mod authorize;
+pub(crate) mod legacy;
 mod machine;
 pub(crate) mod node;
 pub(crate) mod rbac;

@@ -124,6 +124,7 @@ async fn connect(
         audiences: vec![config.tokens.issuer.clone()],
         signer,
         tokens,
+        uses: layers::legacy::Uses::default(),
         clock: ctx.clock.clone(),
     };
     let api = Arc::new(Api {
@@ -153,6 +154,7 @@ async fn connect(
         ctx.tasks.job(storage::compact::run(api.etcd.clone(), every, ctx.clone()));
     }
     flow::start(&api, ctx);
+    layers::legacy::start(&api, ctx);
     ctx.health.ready("etcd");
     let routes = routes(&api, ctx).await;
     Ok(Server { api, ctx: ctx.clone(), routes })

@@ -13,6 +13,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::identity::User;
 
+/// The label of a token's Secret that has the day of its last use, like `2026-01-31`.
+pub const LAST_USED: &str = "kubernetes.io/legacy-token-last-used";
+/// The label of a token's Secret that has the day since which it is refused for not having been used.
+pub const INVALID_SINCE: &str = "kubernetes.io/legacy-token-invalid-since";
+
 /// Why a token is not accepted, or a key not usable.
 #[derive(Debug, thiserror::Error)]
 pub enum TokenError {

@@ -66,3 +66,14 @@ soon POST /apis/a.io/v1/namespaces/$ns/statefulsets {$kind, metadata: {name: x},
 POST pods {metadata: {name: a, labels: {app: x}, ownerReferences: [{$kind, name: x, uid: $uid, controller: true}]}, spec: {$c}}
 POST poddisruptionbudgets {metadata: {name: x}, spec: {maxUnavailable: 1, selector: {}}}
 soon GET poddisruptionbudgets/x -> 200 {status: {expectedPods: 3}}
+
+## A token Secret shows its last use, and one that is marked invalid is refused
+POST serviceaccounts {metadata: {name: a}, secrets: [{name: s}]}
+POST secrets {$secret}
+soon GET secrets/s -> 200 {data: {token: "=>token"}}
+RUN echo $token | base64 -d -> 0 "=>jwt"
+soon POST tokenreviews {spec: {token: $jwt}} -> 201 {status: {authenticated: true}}
+soon GET secrets/s -> 200 {metadata: {labels: {kubernetes.io/legacy-token-last-used: "=>day"}}}
+PATCH secrets/s {metadata: {labels: {kubernetes.io/legacy-token-invalid-since: "$day"}}}
+# Kubernetes remembers a good token for ten seconds.
+soon POST tokenreviews {spec: {token: $jwt}} -> 201 {status: {error: "~invalid"}}

@@ -38,6 +38,7 @@ pub(crate) struct Authenticator {
     /// Whom tokens must be for, to be taken here.
     pub(crate) audiences: Vec<String>,
     pub(crate) tokens: BTreeMap<String, User>,
+    pub(crate) uses: super::legacy::Uses,
     pub(crate) clock: daemon::Clock,
 }
 
@@ -116,6 +117,7 @@ impl Authenticator {
                 let deleted = api::meta::deletion_timestamp(&object).and_then(api::time::parse);
                 api::meta::uid(&object) == uid
                     && deleted.is_none_or(|at| self.clock.now().duration_since(at).as_mins() < 1)
+                    && self.uses.note(&object, &self.clock)
             })
         };
         let inside = |r: &Reference| format!("{}/{}", bound.namespace, r.name);

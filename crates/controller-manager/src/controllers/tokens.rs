@@ -1,5 +1,6 @@
 //! Secrets of type `kubernetes.io/service-account-token`: filled with a token of the account that they name, and deleted with
-//! it.
+//! it. One that its account lists, as Kubernetes did with those it made by itself, is invalid after a year without use and
+//! deleted after another (KEP-2799).
 //!
 //! The API server signs the token, bound to its Secret, so that it ends when that is deleted. Looks at all such Secrets
 //! whenever one or an account changes: there are few, since pods have had tokens of their own for long.
@@ -7,12 +8,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::transport::Delete;
+use auth::token::{INVALID_SINCE, LAST_USED};
+use client::transport::{Delete, Scope};
 use client::{Cache, Client, Key, Patch, Select};
 use daemon::Context;
+use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec};
-use k8s_openapi::api::core::v1::{Secret, ServiceAccount};
+use k8s_openapi::api::core::v1::{Pod, Secret, ServiceAccount};
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
@@ -25,6 +28,10 @@ const UID: &str = "kubernetes.io/service-account.uid";
 const RETRY: Duration = Duration::from_secs(10);
 /// The longest that may be asked for: these tokens are meant to last.
 const LIFE_S: i64 = 1 << 32;
+/// How long a token may go unused, and how long it is kept after that.
+const UNUSED: SignedDuration = SignedDuration::from_hours(365 * 24);
+/// How often tokens are looked at if nothing changes.
+const PERIOD: Duration = Duration::from_secs(86_400);
 
 /// What a Secret needs.
 #[derive(Debug, PartialEq, Eq)]
@@ -33,6 +40,10 @@ enum Step {
     /// The account that it is for is not there any more.
     Delete,
     Fill,
+    /// It is unused, unless a pod mounts it.
+    Invalidate,
+    /// The same, and has been invalid for long.
+    Purge,
 }
 
 /// Fills and deletes until `leading` ends.
@@ -54,7 +65,7 @@ pub async fn run(client: Client, accounts: Cache, ctx: Context, leading: Cancell
             let key = Key::of(&secret.metadata);
             let name = annotation(&secret, NAME).unwrap_or_default();
             let account = accounts.get::<ServiceAccount>(&key.namespace, name);
-            if let Err(error) = look(&client, &secret, account.as_deref()).await {
+            if let Err(error) = look(&client, &secret, account.as_deref(), ctx.clock.now()).await {
                 refused |= !error.is_not_found();
                 tracing::info!(%key, %error, "no token for this secret yet");
             }
@@ -62,7 +73,7 @@ pub async fn run(client: Client, accounts: Cache, ctx: Context, leading: Cancell
         tokio::select! {
             () = leading.cancelled() => return,
             () = woken.notified() => {}
-            () = tokio::time::sleep(RETRY), if refused => {}
+            () = tokio::time::sleep(if refused { RETRY } else { PERIOD }) => {}
         }
     }
 }
@@ -75,7 +86,7 @@ fn entry<'s>(secret: &'s Secret, key: &str) -> Option<&'s [u8]> {
     Some(secret.data.as_ref()?.get(key)?.0.as_slice()).filter(|bytes| !bytes.is_empty())
 }
 
-fn decide(secret: &Secret, account: Option<&ServiceAccount>) -> Step {
+fn decide(secret: &Secret, account: Option<&ServiceAccount>, now: Timestamp) -> Step {
     if secret.metadata.deletion_timestamp.is_some() {
         return Step::Nothing;
     }
@@ -87,16 +98,42 @@ fn decide(secret: &Secret, account: Option<&ServiceAccount>) -> Step {
     let has = |key: &str| entry(secret, key).is_some();
     let current = authority().is_empty() || entry(secret, "ca.crt") == Some(authority().as_bytes());
     let filled = uid.is_some() && has("token") && has("namespace") && current;
-    if filled { Step::Nothing } else { Step::Fill }
+    if filled { age(secret, account, now) } else { Step::Fill }
+}
+
+/// What follows from how long a token has not been used.
+fn age(secret: &Secret, account: &ServiceAccount, now: Timestamp) -> Step {
+    let meta = &secret.metadata;
+    let is_old = |at: Timestamp| now.duration_since(at) > UNUSED;
+    let long_ago = |label: &str| {
+        let day = meta.labels.as_ref()?.get(label)?;
+        Some(format!("{day}T23:59:59Z").parse().is_ok_and(is_old))
+    };
+    let unused = account.secrets.iter().flatten().any(|listed| listed.name == meta.name)
+        && meta.creation_timestamp.as_ref().is_some_and(|at| is_old(at.0))
+        && long_ago(LAST_USED) != Some(false);
+    match long_ago(INVALID_SINCE) {
+        None if unused => Step::Invalidate,
+        Some(true) if unused => Step::Purge,
+        _ => Step::Nothing,
+    }
+}
+
+/// Whether the spec of a pod has the Secret's name anywhere: in doubt a token stays.
+async fn is_mounted(client: &Client, key: &Key) -> Result<bool, client::Error> {
+    let scope = Scope { namespace: key.namespace.clone(), ..Scope::default() };
+    let (pods, name) = (client.list::<Pod>(&scope).await?.0, json!(key.name).to_string());
+    Ok(pods.iter().any(|pod| json!(pod.spec).to_string().contains(&name)))
 }
 
 async fn look(
     client: &Client,
     secret: &Secret,
     account: Option<&ServiceAccount>,
+    now: Timestamp,
 ) -> Result<(), client::Error> {
     let key = Key::of(&secret.metadata);
-    match (decide(secret, account), account) {
+    match (decide(secret, account, now), account) {
         (Step::Delete, None) => {
             // Accounts are seen by another watch than secrets: it is asked for before anything goes.
             let name = annotation(secret, NAME).unwrap_or_default();
@@ -105,7 +142,16 @@ async fn look(
                 found => found.map(drop),
             }
         }
-        (Step::Delete, Some(_)) => delete(client, secret, &key).await,
+        (Step::Invalidate | Step::Purge, _) if is_mounted(client, &key).await? => Ok(()),
+        (Step::Invalidate, _) => {
+            let labels = json!({INVALID_SINCE: now.strftime("%F").to_string()});
+            let change = json!({"metadata": {"resourceVersion": secret.metadata.resource_version, "labels": labels}});
+            client
+                .patch::<Secret>(&key.namespace, &key.name, "", Patch::Merge(change))
+                .await
+                .map(drop)
+        }
+        (Step::Delete | Step::Purge, Some(_)) => delete(client, secret, &key).await,
         (Step::Fill, Some(account)) => fill(client, secret, account, &key).await,
         _ => Ok(()),
     }
@@ -181,7 +227,32 @@ mod tests {
             (json!("1"), full(), false, Step::Delete),
         ] {
             let secret = secret(uid.clone(), data);
-            assert_eq!(decide(&secret, there.then_some(&account)), wanted, "{uid} {there}");
+            assert_eq!(
+                decide(&secret, there.then_some(&account), Timestamp::UNIX_EPOCH),
+                wanted,
+                "{uid} {there}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_listed_token_is_invalid_after_a_year_without_use_and_goes_after_another() {
+        let (old, new) = ("2028-12-31", "2029-01-02");
+        for (listed, created, labels, wanted) in [
+            ("s", old, json!({}), Step::Invalidate),
+            ("other", old, json!({}), Step::Nothing),
+            ("s", new, json!({}), Step::Nothing),
+            ("s", old, json!({LAST_USED: old}), Step::Invalidate),
+            ("s", old, json!({LAST_USED: new, INVALID_SINCE: old}), Step::Nothing),
+            ("s", old, json!({LAST_USED: "no-day"}), Step::Nothing),
+            ("s", old, json!({INVALID_SINCE: new}), Step::Nothing),
+            ("s", old, json!({INVALID_SINCE: old}), Step::Purge),
+        ] {
+            let meta = json!({"name": "s", "labels": labels, "creationTimestamp": format!("{created}T00:00:00Z")});
+            let secret = serde_json::from_value(json!({"metadata": meta})).unwrap();
+            let account = serde_json::from_value(json!({"secrets": [{"name": listed}]})).unwrap();
+            let now = "2030-01-01T12:00:00Z".parse().unwrap();
+            assert_eq!(age(&secret, &account, now), wanted, "{listed} {meta}");
         }
     }
 }
