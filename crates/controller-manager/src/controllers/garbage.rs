@@ -765,4 +765,27 @@ mod tests {
         assert!(graph.dirty.contains("owner"));
         assert_eq!(steps(&graph, "owner"), ["unfinalize owner"]);
     }
+
+    proptest::proptest! {
+        /// Whoever owns whom, in circles too: just those go whose owners have all gone.
+        #[test]
+        fn what_has_an_owner_stays(owners in proptest::array::uniform6(0..64_u8), deleted in 0..64_u8) {
+            let names = ["a", "b", "c", "d", "e", "f"];
+            let named = |set: u8| (0..6).filter(move |at| set >> at & 1 == 1).map(move |at| names[at]);
+            let mut graph = Graph::default();
+            for (name, set) in names.iter().zip(owners) {
+                graph.put(name, node(name, &Vec::from_iter(named(set).map(|o| (o, true))), None));
+            }
+            graph.dirty.clear();
+            named(deleted).for_each(|name| graph.remove(name));
+            while let Some(uid) = graph.dirty.pop_first() {
+                if let [Step::Delete { .. }] = graph.decide(&uid)[..] {
+                    graph.remove(&uid);
+                }
+            }
+            let follow = |gone: u8, at: usize| gone | u8::from(owners[at] != 0 && owners[at] & !gone == 0) << at;
+            let gone = (0..6).cycle().take(36).fold(deleted, follow);
+            assert_eq!(BTreeSet::from_iter(graph.nodes.keys().map(String::as_str)), BTreeSet::from_iter(named(!gone)));
+        }
+    }
 }

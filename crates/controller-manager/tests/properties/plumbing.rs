@@ -1,6 +1,6 @@
 //! The controllers of Services, nodes, volumes, devices, namespaces and roles.
 
-use controller_manager::controllers::volumes;
+use controller_manager::controllers::{csr, volumes};
 use serde_json::{Value, json};
 
 use crate::property::*;
@@ -342,6 +342,70 @@ fn namespaces_roles_and_policies_get_back_what_is_taken_from_them() {
             );
             let policy = world.one("validatingadmissionpolicies", "x");
             assert_eq!(policy["status"]["observedGeneration"], policy["metadata"]["generation"]);
+        },
+    }
+    .holds();
+}
+
+#[test]
+fn no_pod_keeps_a_device_with_a_taint_that_evicts() {
+    let slice = |effect| {
+        let devices = json!([{"name": "d", "taints": [{"key": "k", "effect": effect}]}]);
+        let pool = json!({"name": "a", "generation": 1, "resourceSliceCount": 1});
+        (
+            "resourceslices/x",
+            json!({"spec": {"driver": "d", "nodeName": "a", "pool": pool, "devices": devices}}),
+        )
+    };
+    let results = json!([{"request": "r", "driver": "d", "pool": "a", "device": "d"}]);
+    // Somebody else holds it too, so that it keeps its device between pods.
+    let claim = json!({"spec": {"devices": {"requests": [{"name": "r", "exactly": {"deviceClassName": "c"}}]}},
+        "status": {"allocation": {"devices": {"results": results}},
+            "reservedFor": [{"apiGroup": "a.io", "resource": "others", "name": "o", "uid": "o"}]}});
+    let uses =
+        json!({"nodeName": "a", "resourceClaims": [{"name": "d", "resourceClaimName": "x"}]});
+    Property {
+        of: &["device-taint-eviction"],
+        objects: vec![
+            slice("NoSchedule"),
+            ("resourceclaims/x", claim),
+            ("pods/p", with(pod("one"), uses)),
+        ],
+        changes: vec![slice("NoSchedule"), slice("NoExecute")],
+        always: |_| {},
+        at_rest: |world| {
+            let taint = &world.one("resourceslices", "x")["spec"]["devices"][0]["taints"][0];
+            assert!(taint["effect"] == "NoSchedule" || live(world).is_empty());
+        },
+    }
+    .holds();
+}
+
+#[test]
+fn a_certificate_is_for_an_approved_request_that_its_signer_grants() {
+    const REQUESTS: &str = "certificatesigningrequests";
+    csr::publish(Some(auth::pki::Authority::generate("ca", 1_893_456_000).unwrap()));
+    let pem = k8s_openapi::ByteString(include_bytes!("../../src/controllers/csr/node.pem").into());
+    let request = |usage| json!({"spec": {"request": pem, "signerName": "kubernetes.io/kube-apiserver-client", "usages": [usage]}});
+    let objects = vec![
+        ("certificatesigningrequests/good", request("client auth")),
+        ("certificatesigningrequests/bad", request("server auth")),
+    ];
+    let at = "2030-01-01T00:00:00Z";
+    let approved = json!({"status": {"conditions": [{"type": "Approved", "status": "True", "lastUpdateTime": at, "lastTransitionTime": at}]}});
+    Property {
+        of: &["certificatesigningrequest-signing"],
+        changes: objects
+            .iter()
+            .map(|(path, _)| (*path, approved.clone()))
+            .chain(deletions(&objects))
+            .collect(),
+        objects,
+        always: |world| assert!(world.one(REQUESTS, "bad")["status"]["certificate"].is_null()),
+        at_rest: |world| {
+            let (good, bad) = (world.one(REQUESTS, "good"), world.one(REQUESTS, "bad"));
+            assert_eq!(good["status"]["certificate"].is_string(), has(good, "Approved"));
+            assert_eq!(has(bad, "Failed"), has(bad, "Approved"));
         },
     }
     .holds();

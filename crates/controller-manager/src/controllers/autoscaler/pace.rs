@@ -273,4 +273,20 @@ mod tests {
         let held = History::default().pace(&spec(slow), 5, 9, s(0));
         assert_eq!((held.replicas, held.able), (5, UP_STABLE));
     }
+
+    proptest::proptest! {
+        #[test]
+        fn replicas_move_toward_what_is_asked_within_bounds_and_policy(all in proptest::array::uniform32(0..40_i64)) {
+            let rules = json!({"stabilizationWindowSeconds": 30, "policies": [{"type": "Pods", "value": 3, "periodSeconds": 15}]});
+            let spec = spec(json!({"scaleUp": rules, "scaleDown": rules}));
+            let (mut history, mut current) = (History::default(), 5);
+            for (asked, at) in all.into_iter().zip((0..).step_by(15)) {
+                let next = history.pace(&spec, current, asked, s(at)).replicas;
+                assert!((current.min(asked).max(2)..=current.max(asked).min(20)).contains(&next));
+                assert!(next.abs_diff(current) <= 3);
+                history.stepped(current, next, s(at));
+                current = next;
+            }
+        }
+    }
 }
