@@ -156,7 +156,7 @@ async fn claims_get_devices() {
     cluster.check_log(&[]).unwrap();
 }
 
-/// Keeps the nodes whose names end in 1, and remembers what it was asked to bind.
+/// Keeps and prefers the nodes whose names end in 1, and remembers what it was asked to bind.
 async fn extender(listener: tokio::net::TcpListener, bound: Arc<Mutex<Vec<String>>>) {
     loop {
         let (stream, _) = listener.accept().await.unwrap();
@@ -172,6 +172,11 @@ async fn extender(listener: tokio::net::TcpListener, bound: Arc<Mutex<Vec<String
                 let answer = if path == "/x/bind" {
                     bound.lock().push(format!("{} {}", asked["PodName"], asked["Node"]));
                     json!({"Error": "not today"})
+                } else if path == "/x/prioritize" {
+                    names
+                        .iter()
+                        .map(|name| json!({"Host": name, "Score": u8::from(good(name))}))
+                        .collect()
                 } else {
                     let failed = names.iter().filter(|name| !good(name)).map(|name| {
                         (
@@ -204,6 +209,7 @@ async fn extenders_have_a_say() {
 kind: KubeSchedulerConfiguration
 extenders:
 - {{urlPrefix: '{url}', filterVerb: filter, nodeCacheCapable: true, managedResources: [{{name: example.com/a, ignoredByScheduler: true}}]}}
+- {{urlPrefix: '{url}', prioritizeVerb: prioritize, weight: 5, nodeCacheCapable: true, managedResources: [{{name: example.com/c, ignoredByScheduler: true}}]}}
 - {{urlPrefix: '{url}', bindVerb: bind, managedResources: [{{name: example.com/b, ignoredByScheduler: true}}]}}
 "
     );
@@ -225,6 +231,9 @@ extenders:
     create(&client, "filtered", "1", &asks("example.com/a")).await;
     create(&client, "bound", "1", &asks("example.com/b")).await;
     assert!(node_of(&client, "filtered").await.ends_with('1'));
+    // Without the extender's scores an empty node would win.
+    create(&client, "preferred", "1", &asks("example.com/c")).await;
+    assert!(node_of(&client, "preferred").await.ends_with('1'));
     until("a call to bind", async || bound.lock().first().cloned()).await;
     // Whoever is bound by an extender is bound by nobody else.
     assert_eq!(client.get::<Pod>("default", "bound").await.unwrap().spec.unwrap().node_name, None);

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::preempt::Victim;
+use crate::scores::SCORERS;
 use crate::seen::Pod;
 use crate::snapshot::Budget;
 
@@ -320,12 +321,30 @@ fn an_image_that_is_there_and_preferences_count() {
     assert_eq!(run(&mut snapshot, &pod("q", "0", &soft)).unwrap(), "a");
 }
 
+#[test]
+fn requested_to_capacity_ratio_scores_along_its_line() {
+    let mut snapshot = snapshot(&[("a", json!({}))]);
+    let mut profile = crate::profile::Profile::default();
+    profile.fit.resources = vec![("cpu".into(), 3)];
+    profile.fit.strategy =
+        crate::profile::Strategy::RequestedToCapacityRatio(vec![(20, 10), (60, 90), (80, 0)]);
+    let fit = SCORERS.iter().position(|scorer| scorer.name == "NodeResourcesFit").unwrap();
+    for (cpu, wanted) in [("100m", 10), ("800m", 50), ("1200m", 90), ("1400m", 45), ("2", 0)] {
+        let ask =
+            Ask { profile: Arc::new(profile.clone()), ..snapshot.ask(&pod("p", cpu, &json!({}))) };
+        assert_eq!(score(&ask, &snapshot, &[0])[0].by[fit], wanted, "{cpu}");
+    }
+}
+
 /// A random cluster: nodes by zone, taint and size; pods by app, size, priority and rules.
 fn pods() -> impl Strategy<Value = Vec<Value>> {
     let app = || prop::sample::select(vec!["x", "y"]);
     let key = || prop::sample::select(vec!["z", "kubernetes.io/hostname"]);
     let rule = prop_oneof![
         3 => Just(json!({})),
+        1 => (1..4_i32).prop_map(|z| json!({"spec": {"nodeSelector": {"z": z.to_string()}}})),
+        1 => (0..6_i32).prop_map(|at| json!({"spec": {"nodeName": format!("n{at}")}})),
+        1 => any::<bool>().prop_map(|reads| json!({"spec": {"volumes": [{"iscsi": {"iqn": "q", "readOnly": reads}}]}})),
         1 => (app(), key()).prop_map(|(app, key)| anti(app, key)),
         1 => (app(), key()).prop_map(|(app, key)| affine(app, key)),
         1 => (app(), key(), 1..3).prop_map(|(app, key, skew)| json!({"spec": {
@@ -351,14 +370,17 @@ fn pods() -> impl Strategy<Value = Vec<Value>> {
 
 fn nodes() -> impl Strategy<Value = Vec<Value>> {
     let zone = prop::sample::select(vec!["1", "2", "3"]);
-    let one = (zone, any::<bool>(), 1..4_i32).prop_map(|(z, tainted, cpu)| {
-        let mut more = zone_node(z);
-        if tainted {
-            more["spec"]["taints"] = json!([{"key": "k", "effect": "NoSchedule"}]);
-        }
-        more["status"]["allocatable"]["cpu"] = json!(cpu.to_string());
-        more
-    });
+    let one = (zone, any::<bool>(), 1..4_i32, prop::bool::weighted(0.2)).prop_map(
+        |(z, tainted, cpu, cordoned)| {
+            let mut more = zone_node(z);
+            more["spec"]["unschedulable"] = json!(cordoned);
+            if tainted {
+                more["spec"]["taints"] = json!([{"key": "k", "effect": "NoSchedule"}]);
+            }
+            more["status"]["allocatable"]["cpu"] = json!(cpu.to_string());
+            more
+        },
+    );
     prop::collection::vec(one, 1..7)
 }
 
@@ -417,7 +439,13 @@ fn allowed(nodes: &[Value], placed: &[(Value, usize)], pod: &Value, at: usize) -
         let least = (0..nodes.len()).map(|n| count(&label(n, &c["topologyKey"]))).min().unwrap();
         count(&own) + i64::from(means(c, pod)) - least <= c["maxSkew"].as_i64().unwrap()
     });
-    fits && port_free && untainted && anti_own && anti_others && affinity && spread
+    let open = tolerates || nodes[at]["spec"]["unschedulable"] == false;
+    let chosen = pod["spec"]["nodeSelector"].get("z").is_none_or(|z| *z == label(at, &json!("z")))
+        && pod["spec"].get("nodeName").is_none_or(|name| *name == format!("n{at}"));
+    let reads = |pod: &Value| pod["spec"]["volumes"][0]["iscsi"]["readOnly"].as_bool();
+    let disk_free = here().all(|other| reads(pod).zip(reads(other)).is_none_or(|(a, b)| a && b));
+    let node_fits = open && chosen && disk_free && fits && port_free;
+    node_fits && untainted && anti_own && anti_others && affinity && spread
 }
 
 proptest! {
@@ -444,6 +472,36 @@ proptest! {
                 Err(why) => prop_assert!(may.is_empty(), "p{} nowhere ({}), allowed {:?}", i, why, may),
             }
         }
+    }
+
+    /// Each plugin gives 0 to 100, in whatever order it is shown the nodes.
+    #[test]
+    fn scores_are_bounded_and_know_no_order(nodes in nodes(), pods in pods()) {
+        let mut snapshot = Snapshot::default();
+        nodes.iter().enumerate().for_each(|(i, more)| snapshot.put_node(node(&format!("n{i}"), more)));
+        for (i, more) in pods.iter().enumerate() {
+            let soft = more.to_string().replace("DoNotSchedule", "ScheduleAnyway");
+            let ask = snapshot.ask(&pod(&format!("p{i}"), "0", &soft.parse().unwrap()));
+            let forth = score(&ask, &snapshot, &Vec::from_iter(0..nodes.len()));
+            let back = score(&ask, &snapshot, &Vec::from_iter((0..nodes.len()).rev()));
+            prop_assert!(forth.iter().eq(back.iter().rev()));
+            prop_assert!(forth.iter().flat_map(|score| score.by).all(|by| (0..=100).contains(&by)));
+            snapshot.place(&ask, &format!("n{}", i % nodes.len()));
+        }
+    }
+
+    /// A bound volume keeps its pod to the zone of its label and to that of its affinity.
+    #[test]
+    fn a_pod_goes_where_its_volume_is(of_node in "[12]", label in "[12]", affinity in "[12]") {
+        use crate::ask::ZONE;
+        let mut snapshot = snapshot(&[("a", json!({"metadata": {"labels": {ZONE: of_node}}}))]);
+        let claim = json!({"metadata": {"annotations": {"pv.kubernetes.io/bind-completed": "yes"}}, "spec": {"volumeName": "v"}});
+        let terms = json!([{"matchExpressions": [{"key": ZONE, "operator": "In", "values": [affinity]}]}]);
+        let volume = json!({"metadata": {"labels": {ZONE: label}}, "spec": {"nodeAffinity": {"required": {"nodeSelectorTerms": terms}}}});
+        snapshot.storage.claim_changed(&Key::new("ns", "c"), serde_json::from_value(claim).ok().as_ref());
+        snapshot.storage.volume_changed("v", serde_json::from_value(volume).ok().as_ref());
+        let uses = json!({"spec": {"volumes": [{"persistentVolumeClaim": {"claimName": "c"}}]}});
+        prop_assert_eq!(run(&mut snapshot, &pod("p", "0", &uses)).is_ok(), of_node == label && of_node == affinity);
     }
 
     /// Once the victims are gone the pod has a place on their node, and all of them are less important.
