@@ -25,6 +25,7 @@ POST nodes {metadata: {name: $ns, labels: {pool: $ns}}, $up}
 $set, nodeSelector: {pool: $ns}}}}}
 soon GET pods -> 200 {items: [{spec: {nodeName: $ns}}]}
 PATCH nodes/$ns {spec: {taints: [{key: t, effect: NoSchedule}]}}
+# Kubernetes comes to the same counts, but only when something else makes it look at the DaemonSet.
 soon GET daemonsets/x -> 200 {status: {numberMisscheduled: 1, desiredNumberScheduled: 0}}
 GET pods -> 200 {items: [$staying]}
 PATCH nodes/$ns {spec: {taints: [{key: t, effect: NoExecute}]}}

@@ -99,6 +99,7 @@ still GET secrets/b
 GET clusterroles/$ns
 
 ## A definition goes after its objects, and their dependents with them
+# Kubernetes passes this only when the kind is 30 s old: its collector looks for new kinds no more often.
 let owl apiVersion: a.io/v1, kind: Owl
 POST customresourcedefinitions {metadata: {name: owls.a.io}, spec: {$defined, scope: Cluster, names: {plural: owls, kind: Owl}}}
 soon POST /apis/a.io/v1/owls {$owl, metadata: {name: a, $held}} -> $made
