@@ -15,7 +15,7 @@ pub(crate) const NODE: [&str; 7] = [
 ];
 
 /// The parts of a pod that are read; [`trim`] takes more out of it.
-pub(crate) const POD: [&str; 34] = [
+pub(crate) const POD: [&str; 35] = [
     "metadata",
     "spec.affinity.nodeAffinity",
     "spec.containers.name",
@@ -43,6 +43,7 @@ pub(crate) const POD: [&str; 34] = [
     "status.containerStatuses.name",
     "status.containerStatuses.restartCount",
     "status.containerStatuses.state.terminated",
+    "status.extendedResourceClaimStatus",
     "status.initContainerStatuses.name",
     "status.initContainerStatuses.restartCount",
     "status.initContainerStatuses.state.terminated",

@@ -12,7 +12,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1 as meta;
 
-use crate::devices::{Wish, wishes};
+use crate::devices::{Extended, Wish, wishes};
 use crate::profile::Profile;
 use crate::seen::{Container, Pod, PodSpec, Volume};
 
@@ -320,6 +320,8 @@ pub struct Ask {
     pub nominated: String,
     /// Claims of devices.
     pub devices: Vec<Wish>,
+    /// Extended resources, which devices may stand for.
+    pub extended: Extended,
 }
 
 /// The uid of the pod's controller.
@@ -416,6 +418,7 @@ impl Ask {
                 .and_then(|(name, least)| least.parse().ok().map(|least| (name.clone(), least))),
             nominated: status.and_then(|s| s.nominated_node_name.clone()).unwrap_or_default(),
             devices: wishes(pod),
+            extended: Extended::of(pod),
         }
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::act::reference;
+use client::act::{controlled_by, reference};
 use client::transport::{Delete, Patch, status_patch};
 use client::{Cache, Client, Key, Kind, Recorder};
 use daemon::Context;
@@ -34,6 +34,8 @@ use crate::world::{Decided, World};
 const BATCH_PODS: usize = 500;
 /// How long the loop sleeps when nothing is due.
 const IDLE: Duration = Duration::from_secs(60);
+/// The annotation of a claim that was made for extended resources.
+const EXTENDED_CLAIM: &str = "resource.kubernetes.io/extended-resource-claim";
 
 /// What the listeners and the loop share.
 pub(crate) struct Shared {
@@ -111,6 +113,8 @@ pub(crate) async fn run(
         let mut with_devices = Vec::new();
         for (ask, pod, placement) in decided {
             match placement {
+                Placement::Node(node) if claim_first(&client, &shared, &ask, &pod, &node).await => {
+                }
                 Placement::Node(node) => {
                     let world = shared.world.lock();
                     let steps = world.steps(&ask, &node);
@@ -135,6 +139,35 @@ pub(crate) async fn run(
             }
         );
     }
+}
+
+/// Whether the pod needs a claim for its extended resources on this node. That is made then, and the pod placed again.
+async fn claim_first(client: &Client, shared: &Shared, ask: &Ask, pod: &Pod, node: &str) -> bool {
+    let imagine = || {
+        let snapshot = &shared.world.lock().snapshot;
+        snapshot.devices.imagine(ask, snapshot.node(snapshot.number(node)?)?)
+    };
+    let Some((mut claim, mappings)) = ask.extended.is_open().then(imagine).flatten() else {
+        return false;
+    };
+    shared.hear(|world, now| world.not_bound(ask, now));
+    let (Key { namespace, name }, meta) = (&ask.key, &mut claim.metadata);
+    meta.namespace = Some(namespace.clone());
+    meta.generate_name = Some(format!("{:.38}-extended-resources-", name.replace('.', "-")));
+    meta.annotations = Some([(EXTENDED_CLAIM.into(), "true".into())].into());
+    meta.owner_references = Some(vec![controlled_by(pod)]);
+    let written = async {
+        let made = client.create(&claim).await?.metadata.name;
+        let change = json!({
+            "metadata": {"resourceVersion": pod.metadata.resource_version},
+            "status": {"extendedResourceClaimStatus": {"resourceClaimName": made, "requestMappings": mappings}},
+        });
+        client.patch::<Pod>(namespace, name, "status", Patch::Merge(change)).await
+    };
+    if let Err(error) = written.await {
+        shared.record(ask, pod, "Warning", "FailedScheduling", error.to_string());
+    }
+    true
 }
 
 /// Has the volumes made or reserved that pods need before they can be bound, and lets the pods wait for that.

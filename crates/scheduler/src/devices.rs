@@ -17,13 +17,16 @@ use k8s_openapi::api::resource::v1::{
 
 use crate::ask::Ask;
 use crate::seen::Pod;
+use crate::snapshot::NodeState;
 
 mod allocate;
 mod binding;
+mod extended;
 mod shares;
 
 use allocate::allocate;
 pub use binding::{Readiness, has_conditions};
+pub use extended::Extended;
 use shares::AllTaken;
 
 /// So many pods may share a claim.
@@ -70,7 +73,9 @@ pub fn wishes(pod: &Pod) -> Vec<Wish> {
             }
         }
     };
-    claims.filter_map(wish).collect()
+    let extended = pod.status.iter().flat_map(|s| &s.extended_resource_claim_status);
+    let extended = extended.map(|s| Wish::Claim { name: s.resource_claim_name.clone(), own: true });
+    claims.filter_map(wish).chain(extended).collect()
 }
 
 /// Claims, classes and slices as last heard of, and what was decided since.
@@ -272,14 +277,17 @@ impl Devices {
 
     /// Why a pod with these demands cannot have its devices on a node.
     #[must_use]
-    pub fn refusal(&self, wanted: &Wanted<'_>, node: &Node) -> Option<String> {
+    pub fn refusal(&self, ask: &Ask, wanted: &Wanted<'_>, state: &NodeState) -> Option<String> {
+        let node = &state.node;
         if wanted.allocated.iter().any(|claim| !available(claim, node)) {
             return Some("resourceclaim not available on the node".to_owned());
         }
-        if wanted.open.is_empty() {
+        let imagined = self.imagine(ask, state).map(|(claim, _)| Arc::new(claim));
+        let open: Vec<_> = wanted.open.iter().copied().chain(&imagined).collect();
+        if open.is_empty() {
             return None;
         }
-        match allocate(self, &wanted.open, node) {
+        match allocate(self, &open, node) {
             Ok(Some(_)) => None,
             Ok(None) => Some("cannot allocate all claims".to_owned()),
             Err(why) => Some(why),

@@ -104,7 +104,7 @@ impl Plugin {
             | Self::NodeVolumeLimits => !ask.takes.claims.is_empty(),
             Self::PodTopologySpread => ask.spread.iter().any(|constraint| constraint.hard),
             Self::InterPodAffinity => !near.is_empty(),
-            Self::DynamicResources => !ask.devices.is_empty(),
+            Self::DynamicResources => !ask.devices.is_empty() || ask.extended.is_open(),
             _ => true,
         }
     }
@@ -273,7 +273,7 @@ fn devices(cycle: &Cycle<'_>, node: &NodeState) -> Option<Refusal> {
     if let Some(why) = &cycle.devices.blocked {
         return refuse(Plugin::DynamicResources, why.clone(), false);
     }
-    let why = cycle.snapshot.devices.refusal(&cycle.devices, &node.node)?;
+    let why = cycle.snapshot.devices.refusal(cycle.ask, &cycle.devices, node)?;
     refuse(Plugin::DynamicResources, why, true)
 }
 
@@ -395,9 +395,11 @@ fn resources(cycle: &Cycle<'_>, node: &NodeState) -> Option<Refusal> {
     if wanted.memory > 0 && wanted.memory > node.allocatable.memory - requested.memory {
         reasons.push("Insufficient memory".into());
     }
-    let fit = &cycle.ask.profile.fit;
+    let ignores = |name: &str| {
+        cycle.ask.profile.fit.ignores(name) || cycle.snapshot.devices.provide(cycle.ask, name, node)
+    };
     for (name, wanted) in wanted.more.iter().filter(|(_, wanted)| **wanted > 0) {
-        if !fit.ignores(name) && *wanted > node.allocatable.of(name) - requested.of(name) {
+        if !ignores(name) && *wanted > node.allocatable.of(name) - requested.of(name) {
             reasons.push(format!("Insufficient {name}").into());
         }
     }
@@ -405,9 +407,8 @@ fn resources(cycle: &Cycle<'_>, node: &NodeState) -> Option<Refusal> {
         return None;
     }
     // What the node would not have if it were empty, it will not have by others going.
-    let enough = wanted
-        .iter()
-        .all(|(name, wanted)| fit.ignores(name) || wanted <= node.allocatable.of(name));
+    let enough =
+        wanted.iter().all(|(name, wanted)| ignores(name) || wanted <= node.allocatable.of(name));
     Some(Refusal { plugin: Plugin::NodeResourcesFit, reasons, resolvable: enough })
 }
 

@@ -5,8 +5,9 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{
-    Affinity, ISCSIVolumeSource, PodCondition, PodResourceClaim, PodResourceClaimStatus,
-    PodSchedulingGate, RBDVolumeSource, ResourceRequirements, Toleration, TopologySpreadConstraint,
+    Affinity, ISCSIVolumeSource, PodCondition, PodExtendedResourceClaimStatus, PodResourceClaim,
+    PodResourceClaimStatus, PodSchedulingGate, RBDVolumeSource, ResourceRequirements, Toleration,
+    TopologySpreadConstraint,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
@@ -17,7 +18,7 @@ pub const NODE: [&str; 5] =
     ["metadata.labels", "spec.taints", "spec.unschedulable", "status.allocatable", "status.images"];
 
 /// The parts of a pod that a [`Pod`] is read from.
-pub const POD: [&str; 41] = [
+pub const POD: [&str; 42] = [
     "metadata.creationTimestamp",
     "metadata.deletionTimestamp",
     "metadata.generation",
@@ -53,6 +54,7 @@ pub const POD: [&str; 41] = [
     "status.conditions",
     "status.containerStatuses.name",
     "status.containerStatuses.resources",
+    "status.extendedResourceClaimStatus",
     "status.initContainerStatuses.name",
     "status.initContainerStatuses.resources",
     "status.nominatedNodeName",
@@ -242,6 +244,7 @@ impl Volume {
 pub struct PodStatus {
     pub container_statuses: Option<Vec<Container>>,
     pub init_container_statuses: Option<Vec<Container>>,
+    pub extended_resource_claim_status: Option<Box<PodExtendedResourceClaimStatus>>,
     pub phase: Option<String>,
     pub start_time: Option<Time>,
     pub nominated_node_name: Option<String>,

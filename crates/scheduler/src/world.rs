@@ -309,7 +309,8 @@ impl World {
         now: Duration,
     ) {
         self.snapshot.devices.class_changed(&key.name, new);
-        self.queue.changed(now, DEVICES);
+        // It may stand for an extended resource.
+        self.queue.changed(now, DEVICES.and(FIT));
     }
 
     /// A slice of devices is there, has changed, or is gone.

@@ -100,3 +100,15 @@ soon GET resourcequotas/x -> 200 {status: {used: {}}}
 POST resourceclaims {metadata: {name: a}, spec: {devices: {requests: [{name: a, exactly: {deviceClassName: g, allocationMode: All}},
   {name: b, firstAvailable: [{name: a, deviceClassName: g, count: 3}, {name: b, deviceClassName: g}]}]}}}
 still GET resourcequotas/x -> 200 {status: {used: {g.deviceclass.resource.k8s.io/devices: "35"}}}
+
+## A device class stands for an extended resource, and an init container passes its device on
+# On by default since Kubernetes 1.36.
+let gpu image: i, resources: {limits: {c.io/gpu: 1}}
+POST resourceslices {metadata: {name: c}, spec: {driver: c.io, $slice}}
+POST pods {metadata: {name: a}, spec: {initContainers: [{name: i, $gpu}], containers: [{name: c, $gpu}]}}
+POST deviceclasses {metadata: {name: c}, spec: {extendedResourceName: c.io/gpu, selectors: [{cel: {expression: 'device.driver == "c.io"'}}]}}
+soon GET pods/a -> 200 {spec: {nodeName: n2}, status: {extendedResourceClaimStatus: {requestMappings: [{}, {}]}}}
+POST pods {metadata: {name: b}, spec: {containers: [{name: c, image: i, resources: {limits: {deviceclass.resource.kubernetes.io/c: 1}}}]}}
+soon GET pods/b -> 200 {status: "~cannot allocate all claims"}
+PATCH pods/a/status {status: {phase: Succeeded}}
+soon GET resourceclaims -> 200 {items: [{status: {reservedFor: [{name: b}]}}, "..."]}

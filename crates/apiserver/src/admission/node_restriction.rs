@@ -153,7 +153,10 @@ fn pod_status(review: &Review<'_>, node: &str) -> Decision {
     if labels(old) != labels(review.object) {
         return Err(format!("node {node:?} cannot update labels through pod status"));
     }
-    let claims = |pod: &Value| pod["status"]["resourceClaimStatuses"].clone();
+    let claims = |pod: &Value| {
+        ["resourceClaimStatuses", "extendedResourceClaimStatus"]
+            .map(|key| pod["status"][key].clone())
+    };
     if claims(old) != claims(review.object) {
         return Err(format!("node {node:?} cannot update resource claim statues"));
     }

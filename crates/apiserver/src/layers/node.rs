@@ -132,6 +132,7 @@ fn mentions(pod: &Value, ask: &Attributes<'_>) -> bool {
         "persistentvolumeclaims" => return claims_of(pod).iter().any(|claim| claim == ask.name),
         "resourceclaims" => {
             let made = pod["status"]["resourceClaimStatuses"].items().iter();
+            let made = made.chain(pod["status"].get("extendedResourceClaimStatus"));
             let named = spec["resourceClaims"].items().iter();
             return made.chain(named).any(|c| c["resourceClaimName"].text() == ask.name);
         }

@@ -48,6 +48,8 @@ fn name_of<'p>(pod: &'p Pod, claim: &'p PodResourceClaim) -> Option<&'p str> {
 pub fn used_by(pod: &Pod) -> Vec<String> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let names = claims(pod).iter().filter_map(|claim| name_of(pod, claim));
+    let extended = pod.status.iter().flat_map(|s| &s.extended_resource_claim_status);
+    let names = names.chain(extended.map(|made| made.resource_claim_name.as_str()));
     names.map(|name| format!("{namespace}/{name}")).collect()
 }
 

@@ -5,7 +5,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use k8s_openapi::api::core::v1::{Container, Pod, PodResourceClaim};
+use k8s_openapi::api::core::v1::{
+    Container, Pod, PodExtendedResourceClaimStatus, PodResourceClaim,
+};
 use k8s_openapi::api::resource::v1::ResourceClaim;
 use serde::{Deserialize, Serialize};
 
@@ -64,12 +66,18 @@ fn entries(pod: &Pod) -> impl Iterator<Item = &PodResourceClaim> {
     pod.spec.iter().flat_map(|spec| spec.resource_claims.iter().flatten())
 }
 
+/// The claim that the scheduler has made for the pod's extended resources.
+fn extended(pod: &Pod) -> Option<&PodExtendedResourceClaimStatus> {
+    pod.status.as_ref()?.extended_resource_claim_status.as_ref()
+}
+
 /// The names of the claims that a pod has, and whether each was made for this pod.
 ///
 /// # Errors
 /// When one has yet to be made.
 pub fn names(pod: &Pod) -> Result<BTreeMap<String, bool>, String> {
-    entries(pod).filter_map(|entry| named(pod, entry).transpose()).collect()
+    let extended = extended(pod).map(|made| Ok((made.resource_claim_name.clone(), true)));
+    entries(pod).filter_map(|entry| named(pod, entry).transpose()).chain(extended).collect()
 }
 
 /// A claim as the [`Book`] has it before drivers have done anything, if the pod may use it.
@@ -150,16 +158,22 @@ pub fn leave(book: &mut Book, pod: &str) {
 pub fn devices(book: &Book, pod: &Pod, container: &Container) -> Result<Vec<String>, String> {
     let mut found: Vec<String> = Vec::new();
     let uses = container.resources.iter().flat_map(|resources| resources.claims.iter().flatten());
+    let mut asked = Vec::new();
     for used in uses {
         let Some(entry) = entries(pod).find(|entry| entry.name == used.name) else { continue };
-        let Some((name, _)) = named(pod, entry)? else { continue };
+        asked.extend(named(pod, entry)?.map(|(name, _)| (name, used.request.as_ref())));
+    }
+    if let Some(made) = extended(pod) {
+        let own = made.request_mappings.iter().filter(|m| m.container_name == container.name);
+        asked.extend(own.map(|m| (made.resource_claim_name.clone(), Some(&m.request_name))));
+    }
+    for (name, request) in asked {
         let claim = book.get(&key(pod, &name)).filter(|claim| claim.pods.contains(uid(pod)));
         let claim = claim.ok_or_else(|| format!("ResourceClaim {name} is not prepared"))?;
         let wanted = |device: &&Device| {
-            let all = used.request.as_ref().is_none_or(String::is_empty);
+            let all = request.is_none_or(String::is_empty);
             let requests = &device.requests;
-            all || requests.is_empty()
-                || requests.iter().any(|of| Some(of) == used.request.as_ref())
+            all || requests.is_empty() || requests.iter().any(|of| Some(of) == request)
         };
         for id in claim.drivers.values().flatten().filter(wanted).flat_map(|device| &device.cdi) {
             if !found.contains(id) {
@@ -263,5 +277,27 @@ mod tests {
         let container = json!({"name": "c", "resources": {"claims": [{"name": "shared"}]}});
         let container: Container = serde_json::from_value(container).unwrap();
         assert!(devices(&book, &pod, &container).unwrap_err().ends_with("is not prepared"));
+    }
+
+    #[test]
+    fn a_container_gets_the_devices_of_its_extended_resources() {
+        let mappings =
+            json!([{"containerName": "a", "resourceName": "x.io/gpu", "requestName": "r"}]);
+        let status = json!({"extendedResourceClaimStatus": {"resourceClaimName": "c", "requestMappings": mappings}});
+        let pod = Pod {
+            spec: None,
+            status: serde_json::from_value(status).unwrap(),
+            ..pod("u", json!([]))
+        };
+        assert_eq!(names(&pod).unwrap(), [("c".to_owned(), true)].into());
+        let prepared = ["r", "s"].map(|request| json!({"requests": [request], "cdi": [request]}));
+        let book = serde_json::from_value(
+            json!({"ns/c": {"uid": "c", "pods": ["u"], "drivers": {"d": prepared}}}),
+        )
+        .unwrap();
+        let of = |name: &str| {
+            devices(&book, &pod, &Container { name: name.into(), ..Container::default() })
+        };
+        assert_eq!((of("a"), of("b")), (Ok(vec!["r".to_owned()]), Ok(vec![])));
     }
 }
