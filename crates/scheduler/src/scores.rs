@@ -197,42 +197,38 @@ fn on_line(points: &[(i64, i64)], at: i64) -> i64 {
     }
 }
 
-/// How alike the taken parts of the resources are, once the pod is there. A pod that asks for none of them is no
-/// reason to prefer a node.
+/// How the pod changes a node's [`balance`]: 75 where it does not. A pod that asks for none of the resources is no reason to
+/// prefer a node.
 fn balanced(ask: &Ask, snapshot: &Snapshot, nodes: &[usize]) -> Vec<i64> {
-    let resources = &ask.profile.balanced;
-    if resources.iter().all(|name| ask.takes.amounts.of(name) == 0) {
+    if ask.profile.balanced.iter().all(|name| ask.takes.amounts.of(name) == 0) {
         return Vec::new();
     }
-    let mut parts: Vec<f64> = Vec::with_capacity(resources.len());
-    let mut scores = Vec::with_capacity(nodes.len());
-    for node in nodes {
-        parts.clear();
-        let node = snapshot.node(*node);
-        let shares =
-            node.into_iter().flat_map(|n| resources.iter().map(|r| exact_share(ask, n, r)));
-        #[allow(clippy::cast_precision_loss)] // a ratio
-        parts.extend(
-            shares
-                .filter(|(most, _)| *most > 0)
-                .map(|(most, taken)| (taken as f64 / most as f64).min(1.0)),
-        );
-        #[allow(clippy::cast_possible_truncation)] // 0 to 100
-        scores.push(((1.0 - deviation(&parts)) * 100.0) as i64);
-    }
-    scores
+    each(snapshot, nodes, |node| {
+        MOST / 2 + (MOST / 2 + balance(ask, node, true) - balance(ask, node, false)) / 2
+    })
+}
+
+/// How alike the taken parts of a node's resources are, with the pod there or without it: 50 to 100.
+#[must_use]
+pub fn balance(ask: &Ask, node: &NodeState, with_pod: bool) -> i64 {
+    let parts = ask.profile.balanced.iter().filter_map(|resource| {
+        let (most, taken) = exact_share(ask, node, resource);
+        let taken = if with_pod { taken } else { node.requested.of(resource) };
+        (most > 0).then(|| (taken as f64 / most as f64).min(1.0))
+    });
+    ((1.0 - deviation(parts)) * 100.0) as i64
 }
 
 /// The standard deviation.
-fn deviation(parts: &[f64]) -> f64 {
-    match parts {
-        [] | [_] => 0.0,
-        [a, b] => (a - b).abs() / 2.0,
+fn deviation(parts: impl Iterator<Item = f64> + Clone) -> f64 {
+    let mut first = parts.clone();
+    match (first.next(), first.next(), first.next()) {
+        (_, None, _) => 0.0,
+        (Some(a), Some(b), None) => (a - b).abs() / 2.0,
         _ => {
-            #[allow(clippy::cast_precision_loss)] // a few
-            let count = parts.len() as f64;
-            let mean = parts.iter().sum::<f64>() / count;
-            (parts.iter().map(|part| (part - mean).powi(2)).sum::<f64>() / count).sqrt()
+            let count = parts.clone().count() as f64;
+            let mean = parts.clone().sum::<f64>() / count;
+            (parts.map(|part| (part - mean).powi(2)).sum::<f64>() / count).sqrt()
         }
     }
 }

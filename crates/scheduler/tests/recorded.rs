@@ -2,15 +2,22 @@
 //! each plugin gives each of them the same score, and a pod without a place is told the same.
 #![allow(clippy::unwrap_used)] // a test as a whole
 
+use scheduler::ask::Ask;
 use scheduler::filters::Cycle;
 use scheduler::place::{Placement, place};
-use scheduler::scores::{SCORERS, Score, score};
+use scheduler::scores::{SCORERS, Score, balance, score};
 use scheduler::snapshot::Snapshot;
 use serde_json::{Value, from_value, json};
 
-fn weighed(score: &Score) -> Value {
+fn weighed(score: &Score, ask: &Ask, snapshot: &Snapshot) -> Value {
     let given = SCORERS.iter().zip(score.by).filter(|(_, points)| *points != 0);
-    given.map(|(scorer, points)| (scorer.name, points * scorer.weight)).collect()
+    let mut all: Value =
+        given.map(|(scorer, points)| (scorer.name, points * scorer.weight)).collect();
+    if let Some(points) = all.get_mut("NodeResourcesBalancedAllocation") {
+        // 1.34 scores the balance itself, 1.36 its change.
+        *points = balance(ask, snapshot.node(score.node).unwrap(), true).into();
+    }
+    all
 }
 
 #[test]
@@ -35,7 +42,10 @@ fn pods_are_placed_as_kube_scheduler_places_them() {
                 let total = |node: &Value| scores.iter().find(|s| node == name(s)).map(|s| s.total);
                 assert!(total(&json!(node)) >= total(&line["node"]), "line {number}");
                 (
-                    scores.iter().map(|score| (name(score), weighed(score))).collect(),
+                    scores
+                        .iter()
+                        .map(|score| (name(score), weighed(score, &ask, &snapshot)))
+                        .collect(),
                     &line["scores"],
                 )
             }

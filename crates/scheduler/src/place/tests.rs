@@ -336,6 +336,16 @@ fn requested_to_capacity_ratio_scores_along_its_line() {
     }
 }
 
+#[test]
+fn balanced_allocation_prefers_the_node_that_the_pod_evens_out() {
+    let mut snapshot = snapshot(&[("a", json!({})), ("b", json!({}))]);
+    let memory = json!({"spec": {"overhead": {"memory": "4Gi"}}});
+    there(&mut snapshot, &pod("m", "0", &memory), "b");
+    let ask = snapshot.ask(&pod("p", "1", &json!({})));
+    let at = SCORERS.iter().position(|scorer| scorer.name.ends_with("BalancedAllocation")).unwrap();
+    assert_eq!([0, 1].map(|node| score(&ask, &snapshot, &[node])[0].by[at]), [62, 87]);
+}
+
 /// A random cluster: nodes by zone, taint and size; pods by app, size, priority and rules.
 fn pods() -> impl Strategy<Value = Vec<Value>> {
     let app = || prop::sample::select(vec!["x", "y"]);
