@@ -70,7 +70,7 @@ const PLUGINS: &[Known] = &[
     known("VolumeZone", "preFilter filter", 0),
     known("PodTopologySpread", ALL, 2),
     known("InterPodAffinity", ALL, 2),
-    known("DynamicResources", "preEnqueue preFilter filter postFilter reserve preBind", 0),
+    known("DynamicResources", "preEnqueue preFilter filter postFilter score reserve preBind", 2),
     known("DefaultPreemption", "preEnqueue postFilter", 0),
     known("NodeResourcesBalancedAllocation", "preScore score", 1),
     known("ImageLocality", "score", 1),

@@ -31,6 +31,8 @@ use shares::AllTaken;
 
 /// So many pods may share a claim.
 const CONSUMERS_MAX: usize = 256;
+/// So many alternatives a request may list.
+const ALTERNATIVES_MAX: i64 = 8;
 /// Expressions that are kept although nobody may need them any more.
 const PROGRAMS_MAX: usize = 1000;
 /// Keeps a claim from disappearing while its devices are allocated.
@@ -292,6 +294,25 @@ impl Devices {
             Ok(None) => Some("cannot allocate all claims".to_owned()),
             Err(why) => Some(why),
         }
+    }
+
+    /// The higher, the earlier in their `firstAvailable` lists the devices are that claims would get on a node.
+    #[must_use]
+    pub fn preference(&self, wanted: &Wanted<'_>, node: &Node) -> i64 {
+        let listed = |claim| allocate::requests(claim).filter(|r| r.first_available.is_some());
+        if wanted.open.iter().all(|claim| listed(claim).next().is_none()) {
+            return 0;
+        }
+        let Ok(Some(allocations)) = allocate(self, &wanted.open, node) else { return 0 };
+        let mut sum = 0;
+        for (claim, allocation) in wanted.open.iter().zip(allocations) {
+            let given = allocation.devices.and_then(|d| d.results).unwrap_or_default();
+            let ways = listed(claim).flat_map(|r| allocate::alternatives(r).zip(0..));
+            let taken =
+                ways.filter(|(way, _)| given.iter().any(|device| device.request == way.name));
+            sum += taken.map(|(_, nth)| ALTERNATIVES_MAX - nth).sum::<i64>();
+        }
+        sum
     }
 
     /// Chooses devices on a node for a pod that was placed there; they are taken from now on.

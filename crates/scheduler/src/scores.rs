@@ -28,7 +28,7 @@ pub struct Scorer {
 }
 
 /// All of them.
-pub const SCORERS: [Scorer; 7] = [
+pub const SCORERS: [Scorer; 8] = [
     Scorer { name: "TaintToleration", weight: 3, of: soft_taints },
     Scorer { name: "NodeAffinity", weight: 2, of: preferred },
     Scorer { name: "PodTopologySpread", weight: 2, of: spread },
@@ -36,6 +36,7 @@ pub const SCORERS: [Scorer; 7] = [
     Scorer { name: "NodeResourcesFit", weight: 1, of: allocated },
     Scorer { name: "NodeResourcesBalancedAllocation", weight: 1, of: balanced },
     Scorer { name: "ImageLocality", weight: 1, of: images },
+    Scorer { name: "DynamicResources", weight: 2, of: devices },
 ];
 
 /// What a node is worth.
@@ -128,6 +129,14 @@ fn near(ask: &Ask, snapshot: &Snapshot, nodes: &[usize]) -> Vec<i64> {
     let normal =
         |sum: i64| (MOST as f64 * ((sum - least) as f64 / (most - least).max(1) as f64)) as i64;
     sums.into_iter().map(normal).collect()
+}
+
+fn devices(ask: &Ask, snapshot: &Snapshot, nodes: &[usize]) -> Vec<i64> {
+    if ask.devices.is_empty() {
+        return Vec::new();
+    }
+    let wanted = snapshot.devices.wanted(ask);
+    share_of_most(each(snapshot, nodes, |node| snapshot.devices.preference(&wanted, &node.node)))
 }
 
 /// What a node has of a resource, and what would be taken of it with the pod there. Nothing counts of what others than

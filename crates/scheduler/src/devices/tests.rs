@@ -342,3 +342,12 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn the_node_with_the_first_choice_wins() {
+    let mut snapshot = snapshot(&[vec![device("a", "old", 8)], vec![device("b", "new", 8)]]);
+    let new = cel("device.attributes['x.io'].model == 'new'");
+    let ways = json!([{"name": "new", "deviceClassName": "gpu", "selectors": new}, {"name": "any", "deviceClassName": "gpu"}]);
+    claim(&mut snapshot, "c", &json!([{"name": "r", "firstAvailable": ways}]), &json!([]));
+    assert_eq!(run(&mut snapshot, "p", &["c"]).unwrap().1, "n1");
+}
