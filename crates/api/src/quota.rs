@@ -200,8 +200,16 @@ fn in_scope(scope: &str, plural: &str, object: &Value, selector: &Value) -> bool
         "PriorityClass" => pod && selects(selector, spec["priorityClassName"].text()),
         "CrossNamespacePodAffinity" => pod && crosses(spec),
         "VolumeAttributesClass" => {
-            plural == "persistentvolumeclaims"
-                && selects(selector, spec["volumeAttributesClassName"].text())
+            // While it changes its class, a claim counts for both.
+            let status = &object["status"];
+            let classes = [
+                &spec["volumeAttributesClassName"],
+                &status["currentVolumeAttributesClassName"],
+                &status["modifyVolumeStatus"]["targetVolumeAttributesClassName"],
+            ]
+            .map(Value::text);
+            let mut named = classes.iter().filter(|class| !class.is_empty() || classes == [""; 3]);
+            plural == "persistentvolumeclaims" && named.any(|class| selects(selector, class))
         }
         _ => false,
     }
@@ -336,5 +344,16 @@ mod tests {
         let spec =
             crate::json!({"containers": [{"name": "c", "resources": {"requests": {"cpu": "1"}}}]});
         assert_eq!(unsaid(&hard, &spec).as_deref(), Some("must specify limits.memory for: c"));
+    }
+
+    #[test]
+    fn a_claim_counts_for_the_class_that_it_has_and_the_one_that_it_wants() {
+        let claim = crate::json!({"spec": {"volumeAttributesClassName": "b"}, "status": {"currentVolumeAttributesClassName": "a"}});
+        let counts = |selector| {
+            in_scope("VolumeAttributesClass", "persistentvolumeclaims", &claim, &selector)
+        };
+        assert!(counts(crate::json!({"operator": "In", "values": ["a"]})));
+        assert!(counts(crate::json!({"operator": "In", "values": ["b"]})));
+        assert!(!counts(crate::json!({"operator": "DoesNotExist"})));
     }
 }

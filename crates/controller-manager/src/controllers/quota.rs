@@ -11,7 +11,9 @@ use api::object::Value;
 use api::quota::{Usage, counted, covers, usage};
 use client::transport::Scope;
 use client::{Cache, Client, Kind};
-use k8s_openapi::api::core::v1::{Pod, ResourceQuota, ResourceQuotaStatus, Service};
+use k8s_openapi::api::core::v1::{
+    PersistentVolumeClaim, Pod, ResourceQuota, ResourceQuotaStatus, Service,
+};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -88,6 +90,8 @@ fn listen(cache: &Cache, dirty: &Arc<Dirty>) {
             services.mark(&changed.key.namespace);
         }
     });
+    let claims = dirty.clone();
+    cache.on_change::<PersistentVolumeClaim>(move |changed| claims.mark(&changed.key.namespace));
     cache.on_change::<ResourceQuota>(move |changed| quotas.mark(&changed.key.namespace));
 }
 
