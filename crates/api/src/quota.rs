@@ -25,6 +25,11 @@ const PLAIN: [&str; 7] = [
 const DEMANDED: [&str; 6] =
     ["cpu", "limits.cpu", "limits.memory", "memory", "requests.cpu", "requests.memory"];
 
+/// After the name of a device class: how many of its devices are claimed.
+const DEVICES: &str = ".deviceclass.resource.k8s.io/devices";
+/// The most that a request for all devices can get.
+const DEVICES_MAX: i64 = 32;
+
 /// What an object of this resource uses.
 pub fn usage(group: &str, plural: &str, object: &Value) -> Usage {
     let mut used = Usage::new();
@@ -37,6 +42,7 @@ pub fn usage(group: &str, plural: &str, object: &Value) -> Usage {
         ("", "pods") => pod(object, &mut used),
         ("", "services") => service(&object["spec"], &mut used),
         ("", "persistentvolumeclaims") => claim(object, &mut used),
+        ("resource.k8s.io", "resourceclaims") => devices(&object["spec"], &mut used),
         _ => {}
     }
     used
@@ -138,10 +144,28 @@ fn claim(claim: &Value, used: &mut Usage) {
     }
 }
 
+/// Each request counts with the most that it may get of each class.
+fn devices(spec: &Value, used: &mut Usage) {
+    for request in spec["devices"]["requests"].items() {
+        let mut most = BTreeMap::new();
+        for way in request["firstAvailable"].items().iter().chain(request.get("exactly")) {
+            let count = most.entry(way["deviceClassName"].text()).or_insert(0);
+            *count = way["count"].as_int().filter(|n| *n > 0).unwrap_or(DEVICES_MAX).max(*count);
+        }
+        for (class, count) in most {
+            let sum = used.entry(format!("{class}{DEVICES}")).or_insert(Quantity::ZERO);
+            *sum = sum.plus(Quantity::of(count));
+        }
+    }
+}
+
 /// The resource that a quota's name counts: group and plural.
 pub fn counted(name: &str) -> (&str, &str) {
     if let Some(count) = name.strip_prefix("count/") {
         return count.split_once('.').map_or(("", count), |(plural, group)| (group, plural));
+    }
+    if name.ends_with(DEVICES) {
+        return ("resource.k8s.io", "resourceclaims");
     }
     let storage = name == "requests.storage"
         || name.ends_with(".storageclass.storage.k8s.io/requests.storage");
@@ -176,8 +200,16 @@ fn in_scope(scope: &str, plural: &str, object: &Value, selector: &Value) -> bool
         "PriorityClass" => pod && selects(selector, spec["priorityClassName"].text()),
         "CrossNamespacePodAffinity" => pod && crosses(spec),
         "VolumeAttributesClass" => {
-            plural == "persistentvolumeclaims"
-                && selects(selector, spec["volumeAttributesClassName"].text())
+            // While it changes its class, a claim counts for both.
+            let status = &object["status"];
+            let classes = [
+                &spec["volumeAttributesClassName"],
+                &status["currentVolumeAttributesClassName"],
+                &status["modifyVolumeStatus"]["targetVolumeAttributesClassName"],
+            ]
+            .map(Value::text);
+            let mut named = classes.iter().filter(|class| !class.is_empty() || classes == [""; 3]);
+            plural == "persistentvolumeclaims" && named.any(|class| selects(selector, class))
         }
         _ => false,
     }
@@ -312,5 +344,16 @@ mod tests {
         let spec =
             crate::json!({"containers": [{"name": "c", "resources": {"requests": {"cpu": "1"}}}]});
         assert_eq!(unsaid(&hard, &spec).as_deref(), Some("must specify limits.memory for: c"));
+    }
+
+    #[test]
+    fn a_claim_counts_for_the_class_that_it_has_and_the_one_that_it_wants() {
+        let claim = crate::json!({"spec": {"volumeAttributesClassName": "b"}, "status": {"currentVolumeAttributesClassName": "a"}});
+        let counts = |selector| {
+            in_scope("VolumeAttributesClass", "persistentvolumeclaims", &claim, &selector)
+        };
+        assert!(counts(crate::json!({"operator": "In", "values": ["a"]})));
+        assert!(counts(crate::json!({"operator": "In", "values": ["b"]})));
+        assert!(!counts(crate::json!({"operator": "DoesNotExist"})));
     }
 }

@@ -12,7 +12,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1 as meta;
 
-use crate::devices::{Wish, wishes};
+use crate::devices::{Extended, Wish, wishes};
 use crate::profile::Profile;
 use crate::seen::{Container, Pod, PodSpec, Volume};
 
@@ -320,6 +320,8 @@ pub struct Ask {
     pub nominated: String,
     /// Claims of devices.
     pub devices: Vec<Wish>,
+    /// Extended resources, which devices may stand for.
+    pub extended: Extended,
 }
 
 /// The uid of the pod's controller.
@@ -416,6 +418,7 @@ impl Ask {
                 .and_then(|(name, least)| least.parse().ok().map(|least| (name.clone(), least))),
             nominated: status.and_then(|s| s.nominated_node_name.clone()).unwrap_or_default(),
             devices: wishes(pod),
+            extended: Extended::of(pod),
         }
     }
 }
@@ -546,5 +549,18 @@ mod tests {
         assert_eq!(tagged("reg:5000/a"), "reg:5000/a:latest");
         assert_eq!(tagged("a@sha256:1"), "a@sha256:1");
         assert_eq!(tagged("a:1"), "a:1");
+    }
+
+    #[test]
+    fn a_resize_counts_with_the_larger_size_unless_it_is_infeasible() {
+        let one = |name, cpu| json!([{"name": name, "restartPolicy": "Always", "resources": {"requests": {"cpu": cpu}}}]);
+        for (reason, cpu) in [("Deferred", 11_000), ("Infeasible", 3000)] {
+            let ask = ask(json!({
+                "spec": {"nodeName": "n", "containers": one("c", "9"), "initContainers": one("s", "1")},
+                "status": {"containerStatuses": one("c", "1"), "initContainerStatuses": one("s", "2"),
+                    "conditions": [{"type": "PodResizePending", "status": "True", "reason": reason}]},
+            }));
+            assert_eq!(ask.takes.amounts.cpu, cpu, "{reason}");
+        }
     }
 }

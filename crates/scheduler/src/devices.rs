@@ -17,17 +17,22 @@ use k8s_openapi::api::resource::v1::{
 
 use crate::ask::Ask;
 use crate::seen::Pod;
+use crate::snapshot::NodeState;
 
 mod allocate;
 mod binding;
+mod extended;
 mod shares;
 
 use allocate::allocate;
 pub use binding::{Readiness, has_conditions};
+pub use extended::Extended;
 use shares::AllTaken;
 
 /// So many pods may share a claim.
 const CONSUMERS_MAX: usize = 256;
+/// So many alternatives a request may list.
+const ALTERNATIVES_MAX: i64 = 8;
 /// Expressions that are kept although nobody may need them any more.
 const PROGRAMS_MAX: usize = 1000;
 /// Keeps a claim from disappearing while its devices are allocated.
@@ -70,7 +75,9 @@ pub fn wishes(pod: &Pod) -> Vec<Wish> {
             }
         }
     };
-    claims.filter_map(wish).collect()
+    let extended = pod.status.iter().flat_map(|s| &s.extended_resource_claim_status);
+    let extended = extended.map(|s| Wish::Claim { name: s.resource_claim_name.clone(), own: true });
+    claims.filter_map(wish).chain(extended).collect()
 }
 
 /// Claims, classes and slices as last heard of, and what was decided since.
@@ -272,18 +279,40 @@ impl Devices {
 
     /// Why a pod with these demands cannot have its devices on a node.
     #[must_use]
-    pub fn refusal(&self, wanted: &Wanted<'_>, node: &Node) -> Option<String> {
+    pub fn refusal(&self, ask: &Ask, wanted: &Wanted<'_>, state: &NodeState) -> Option<String> {
+        let node = &state.node;
         if wanted.allocated.iter().any(|claim| !available(claim, node)) {
             return Some("resourceclaim not available on the node".to_owned());
         }
-        if wanted.open.is_empty() {
+        let imagined = self.imagine(ask, state).map(|(claim, _)| Arc::new(claim));
+        let open: Vec<_> = wanted.open.iter().copied().chain(&imagined).collect();
+        if open.is_empty() {
             return None;
         }
-        match allocate(self, &wanted.open, node) {
+        match allocate(self, &open, node) {
             Ok(Some(_)) => None,
             Ok(None) => Some("cannot allocate all claims".to_owned()),
             Err(why) => Some(why),
         }
+    }
+
+    /// The higher, the earlier in their `firstAvailable` lists the devices are that claims would get on a node.
+    #[must_use]
+    pub fn preference(&self, wanted: &Wanted<'_>, node: &Node) -> i64 {
+        let listed = |claim| allocate::requests(claim).filter(|r| r.first_available.is_some());
+        if wanted.open.iter().all(|claim| listed(claim).next().is_none()) {
+            return 0;
+        }
+        let Ok(Some(allocations)) = allocate(self, &wanted.open, node) else { return 0 };
+        let mut sum = 0;
+        for (claim, allocation) in wanted.open.iter().zip(allocations) {
+            let given = allocation.devices.and_then(|d| d.results).unwrap_or_default();
+            let ways = listed(claim).flat_map(|r| allocate::alternatives(r).zip(0..));
+            let taken =
+                ways.filter(|(way, _)| given.iter().any(|device| device.request == way.name));
+            sum += taken.map(|(_, nth)| ALTERNATIVES_MAX - nth).sum::<i64>();
+        }
+        sum
     }
 
     /// Chooses devices on a node for a pod that was placed there; they are taken from now on.

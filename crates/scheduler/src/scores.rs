@@ -28,7 +28,7 @@ pub struct Scorer {
 }
 
 /// All of them.
-pub const SCORERS: [Scorer; 7] = [
+pub const SCORERS: [Scorer; 8] = [
     Scorer { name: "TaintToleration", weight: 3, of: soft_taints },
     Scorer { name: "NodeAffinity", weight: 2, of: preferred },
     Scorer { name: "PodTopologySpread", weight: 2, of: spread },
@@ -36,6 +36,7 @@ pub const SCORERS: [Scorer; 7] = [
     Scorer { name: "NodeResourcesFit", weight: 1, of: allocated },
     Scorer { name: "NodeResourcesBalancedAllocation", weight: 1, of: balanced },
     Scorer { name: "ImageLocality", weight: 1, of: images },
+    Scorer { name: "DynamicResources", weight: 2, of: devices },
 ];
 
 /// What a node is worth.
@@ -130,6 +131,14 @@ fn near(ask: &Ask, snapshot: &Snapshot, nodes: &[usize]) -> Vec<i64> {
     sums.into_iter().map(normal).collect()
 }
 
+fn devices(ask: &Ask, snapshot: &Snapshot, nodes: &[usize]) -> Vec<i64> {
+    if ask.devices.is_empty() {
+        return Vec::new();
+    }
+    let wanted = snapshot.devices.wanted(ask);
+    share_of_most(each(snapshot, nodes, |node| snapshot.devices.preference(&wanted, &node.node)))
+}
+
 /// What a node has of a resource, and what would be taken of it with the pod there. Nothing counts of what others than
 /// Kubernetes made up if the pod does not ask for it.
 fn share(ask: &Ask, node: &NodeState, resource: &str) -> (i64, i64) {
@@ -197,42 +206,38 @@ fn on_line(points: &[(i64, i64)], at: i64) -> i64 {
     }
 }
 
-/// How alike the taken parts of the resources are, once the pod is there. A pod that asks for none of them is no
-/// reason to prefer a node.
+/// How the pod changes a node's [`balance`]: 75 where it does not. A pod that asks for none of the resources is no reason to
+/// prefer a node.
 fn balanced(ask: &Ask, snapshot: &Snapshot, nodes: &[usize]) -> Vec<i64> {
-    let resources = &ask.profile.balanced;
-    if resources.iter().all(|name| ask.takes.amounts.of(name) == 0) {
+    if ask.profile.balanced.iter().all(|name| ask.takes.amounts.of(name) == 0) {
         return Vec::new();
     }
-    let mut parts: Vec<f64> = Vec::with_capacity(resources.len());
-    let mut scores = Vec::with_capacity(nodes.len());
-    for node in nodes {
-        parts.clear();
-        let node = snapshot.node(*node);
-        let shares =
-            node.into_iter().flat_map(|n| resources.iter().map(|r| exact_share(ask, n, r)));
-        #[allow(clippy::cast_precision_loss)] // a ratio
-        parts.extend(
-            shares
-                .filter(|(most, _)| *most > 0)
-                .map(|(most, taken)| (taken as f64 / most as f64).min(1.0)),
-        );
-        #[allow(clippy::cast_possible_truncation)] // 0 to 100
-        scores.push(((1.0 - deviation(&parts)) * 100.0) as i64);
-    }
-    scores
+    each(snapshot, nodes, |node| {
+        MOST / 2 + (MOST / 2 + balance(ask, node, true) - balance(ask, node, false)) / 2
+    })
+}
+
+/// How alike the taken parts of a node's resources are, with the pod there or without it: 50 to 100.
+#[must_use]
+pub fn balance(ask: &Ask, node: &NodeState, with_pod: bool) -> i64 {
+    let parts = ask.profile.balanced.iter().filter_map(|resource| {
+        let (most, taken) = exact_share(ask, node, resource);
+        let taken = if with_pod { taken } else { node.requested.of(resource) };
+        (most > 0).then(|| (taken as f64 / most as f64).min(1.0))
+    });
+    ((1.0 - deviation(parts)) * 100.0) as i64
 }
 
 /// The standard deviation.
-fn deviation(parts: &[f64]) -> f64 {
-    match parts {
-        [] | [_] => 0.0,
-        [a, b] => (a - b).abs() / 2.0,
+fn deviation(parts: impl Iterator<Item = f64> + Clone) -> f64 {
+    let mut first = parts.clone();
+    match (first.next(), first.next(), first.next()) {
+        (_, None, _) => 0.0,
+        (Some(a), Some(b), None) => (a - b).abs() / 2.0,
         _ => {
-            #[allow(clippy::cast_precision_loss)] // a few
-            let count = parts.len() as f64;
-            let mean = parts.iter().sum::<f64>() / count;
-            (parts.iter().map(|part| (part - mean).powi(2)).sum::<f64>() / count).sqrt()
+            let count = parts.clone().count() as f64;
+            let mean = parts.clone().sum::<f64>() / count;
+            (parts.map(|part| (part - mean).powi(2)).sum::<f64>() / count).sqrt()
         }
     }
 }

@@ -99,6 +99,7 @@ still GET secrets/b
 GET clusterroles/$ns
 
 ## A definition goes after its objects, and their dependents with them
+# Kubernetes passes this only when the kind is 30 s old: its collector looks for new kinds no more often.
 let owl apiVersion: a.io/v1, kind: Owl
 POST customresourcedefinitions {metadata: {name: owls.a.io}, spec: {$defined, scope: Cluster, names: {plural: owls, kind: Owl}}}
 soon POST /apis/a.io/v1/owls {$owl, metadata: {name: a, $held}} -> $made
@@ -118,3 +119,10 @@ DELETE secrets/a {propagationPolicy: Orphan, orphanDependents: true} -> 422
 DELETE secrets/a {preconditions: {uid: $uid}} -> $going
 PATCH secrets/a {metadata: {finalizers: [a.io/b, a.io/c]}} -> 422
 PATCH secrets/a {metadata: {deletionTimestamp: null}} -> $going
+
+## A dependent with the finalizer orphan leaves its own dependents
+POST secrets {metadata: {name: a}} -> $made
+POST secrets {metadata: {name: b, finalizers: [orphan], ownerReferences: [{apiVersion: v1, kind: Secret, name: a, uid: $uid}]}} -> $made
+POST secrets {metadata: {name: c, ownerReferences: [{apiVersion: v1, kind: Secret, name: b, uid: $uid}]}}
+DELETE secrets/a
+soon GET secrets -> 200 {items: [{metadata: {name: c, ownerReferences: null}}]}
