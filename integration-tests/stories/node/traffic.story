@@ -90,6 +90,9 @@ soon $in 'nc -w 1 $vip 81' -> 1 "~refused"
 $slice
 soon RUN $get $vip:81 $node:81 $node:$port | xargs -> 0 a1 a1 a1
 RUN $get 127.0.0.1:$port -> 7
+PATCH services/a {spec: {externalTrafficPolicy: Local}}
+still RUN $get 127.0.0.1:$port -> 7
+PATCH services/a {spec: {externalTrafficPolicy: Cluster}}
 PATCH services/a {spec: {type: ClusterIP}}
 soon RUN $get $node:$port -> 7
 PATCH services/a {metadata: {labels: {service.kubernetes.io/service-proxy-name: other}}}

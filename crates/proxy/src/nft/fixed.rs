@@ -2,7 +2,8 @@
 
 use super::expressions::{
     DESTINATION, SOURCE, compare, destination, destination_port, expr, from_elsewhere, immediate,
-    jump, look_up, mark, mask, of_another, of_this_machine, protocol, refuse, source, to_room,
+    jump, look_up, look_up_not, mark, mask, of_another, of_this_machine, protocol, refuse, source,
+    to_room,
 };
 use super::{
     Batch, Chain, ChainType, Expr, Family, Hook, MsgType, Policy, R0, R1, REFUSE, Set, Table,
@@ -53,10 +54,11 @@ fn add_fronts<'a, A: Family>(
         &chain,
         on(List::InsidersOnly).chain(outsider()).chain(of_another(SOURCE)).chain(unheard),
     );
-    // The loopback address has no node ports: no answer would come from a pod, and the client would wait.
+    // The loopback address has host ports but no node ports: no answer would come from a pod, and the client would wait.
     let loopback = within(destination::<A>, A::LOOPBACK, false).into_iter();
     let back = [policies::verdict(policies::RETURN.cast_unsigned())];
-    add_rule(batch, &chain, loopback.chain(on(List::Marked)).chain(back));
+    let no_host_port = front().chain([look_up_not(&Set::list::<A>(List::IfOwn), R0)]);
+    add_rule(batch, &chain, loopback.chain(no_host_port).chain(back));
     add_rule(batch, &chain, on(List::Marked).chain(set_mark()));
     add_rule(batch, &chain, on(List::MarkedOutsiders).chain(outsider()).chain(set_mark()));
     add_rule(batch, &chain, verdict_of::<A>(addresses, true));
