@@ -76,6 +76,14 @@ impl ResolvesServerCert for Certificates {
     }
 }
 
+/// A Secret of any type may have a certificate. Nothing else of it is kept in memory.
+pub(crate) fn trim(secret: &mut Secret) {
+    (secret.metadata.annotations, secret.metadata.managed_fields) = (None, None);
+    if let Some(data) = &mut secret.data {
+        data.retain(|key, _| key == "tls.crt" || key == "tls.key");
+    }
+}
+
 fn certified(secret: &Secret) -> anyhow::Result<Arc<CertifiedKey>> {
     let part = |key: &str| {
         let data = secret.data.as_ref().and_then(|data| data.get(key));

@@ -80,7 +80,7 @@ async fn route(config: &Config, channel: Channel, ctx: Context) -> anyhow::Resul
         .kind::<IngressClass>(Select::all())
         .kind::<Service>(Select::all())
         .kind::<EndpointSlice>(Select::all())
-        .kind::<Secret>(Select::all().fields("type=kubernetes.io/tls"))
+        .kind::<Secret>(Select::all().trim(certificates::trim))
         .start(&ctx);
     let mut changes = cache.changes();
     tokio::select! {

@@ -67,7 +67,7 @@ let read RUN cd $dir; echo "{tls.crt: $(base64 -w0 tls.crt), tls.key: $(base64 -
 $certify /CN=first
 $read
 POST secrets {$a, type: kubernetes.io/tls, data: $data}
-POST secrets {metadata: {name: b}, type: kubernetes.io/tls, data: $data}
+POST secrets {metadata: {name: b}, type: Opaque, data: $data}
 POST ingresses {$a, spec: {tls: [{hosts: ["*.safe"], secretName: a}, {secretName: b}], rules: [{host: my.safe, $all}]}}
 soon RUN $edge -k https://my.safe -> 0 a1
 RUN $edge -i my.safe/x?y -> 0 "~location: https://my.safe/x?y"
