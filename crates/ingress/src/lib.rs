@@ -96,10 +96,11 @@ async fn route(config: &Config, channel: Channel, ctx: Context) -> anyhow::Resul
         let listening = listen(address.parse()?, tls, front.apart(), cores.clone(), ctx.clone());
         ctx.tasks.part(if secure { "https" } else { "http" }, listening);
     }
+    let mut published = BTreeSet::new();
     while !ctx.shutdown.is_cancelled() {
         changes.mark_unchanged();
         update(&cache, &front, &certificates);
-        publish(config, &cache, &client).await;
+        publish(config, &cache, &client, &mut published).await;
         tokio::select! {
             () = ctx.shutdown.cancelled() => {}
             changed = changes.changed() => {
@@ -165,22 +166,38 @@ async fn listen(
     Ok(())
 }
 
-/// Writes into each Ingress where it is served.
-async fn publish(config: &Config, cache: &Cache, client: &Client) {
+/// Writes into each Ingress where it is served, and takes that back from one whose class is no longer ours. `published` has the uids
+/// of those that we have written to: another controller may show the same addresses.
+async fn publish(
+    config: &Config,
+    cache: &Cache,
+    client: &Client,
+    published: &mut BTreeSet<String>,
+) {
     let mut wanted: BTreeSet<String> = config.addresses.iter().cloned().collect();
     if wanted.is_empty()
         && let Some(servers) = cache.get::<EndpointSlice>("default", "kubernetes")
     {
         wanted.extend(servers.endpoints.iter().flatten().flat_map(|e| e.addresses.iter().cloned()));
     }
-    for ingress in ours(cache) {
+    let (classes, before) = (cache.list::<IngressClass>(), std::mem::take(published));
+    for ingress in cache.list::<Ingress>() {
         let status = ingress.status.as_ref().and_then(|status| status.load_balancer.as_ref());
         let shown = status.iter().flat_map(|s| s.ingress.iter().flatten());
         let shown: BTreeSet<String> = shown.filter_map(|point| point.ip.clone()).collect();
-        if shown == wanted {
+        let uid = ingress.metadata.uid.clone().unwrap_or_default();
+        let served = is_ours(&ingress, &classes);
+        let left = before.contains(&uid) && shown == wanted;
+        if !served && !left {
             continue;
         }
-        let points: Vec<_> = wanted.iter().map(|ip| json!({"ip": ip})).collect();
+        if served {
+            published.insert(uid.clone());
+            if shown == wanted {
+                continue;
+            }
+        }
+        let points: Vec<_> = wanted.iter().filter(|_| served).map(|ip| json!({"ip": ip})).collect();
         let change = json!({"status": {"loadBalancer": {"ingress": points}}});
         let meta = &ingress.metadata;
         let (namespace, name) = (meta.namespace.as_deref(), meta.name.as_deref());
@@ -188,6 +205,7 @@ async fn publish(config: &Config, cache: &Cache, client: &Client) {
         let written =
             client.patch::<Ingress>(namespace, name, "status", Patch::Merge(change)).await;
         if let Err(error) = written {
+            published.insert(uid);
             tracing::info!(namespace, name, %error, "status not written; the next change tries again");
         }
     }

@@ -59,6 +59,7 @@ PATCH ingresses/a {metadata: {annotations: {kubernetes.io/ingress.class: a}}}
 still $ask class -> 0 a1
 DELETE ingressclasses/a
 soon $ask class -> 0 "!~a1"
+soon GET ingresses/a -> 200 {status: {loadBalancer: {ingress: []}}}
 
 ## A host shows what its Secret has now; a certificate without hosts is for all others
 POST services {$a, spec: {$ports}}
