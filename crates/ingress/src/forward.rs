@@ -203,7 +203,7 @@ impl Visit {
             return Some(say(StatusCode::TOO_MANY_REQUESTS, "too many requests"));
         }
         let nobody = || say(StatusCode::SERVICE_UNAVAILABLE, "no pod is ready to answer");
-        backend.endpoints.is_empty().then(nobody)
+        (backend.endpoints.is_empty() && backend.external.is_none()).then(nobody)
     }
 
     /// Makes the headers those for a pod. Returns the client's side of a change of protocol, if it asks for one.
@@ -237,8 +237,16 @@ impl Visit {
         backend: &Backend,
         upgrade: Option<OnUpgrade>,
     ) -> Answer {
-        let first = rand::random_range(0..backend.endpoints.len());
-        let all = backend.endpoints[first..].iter().chain(&backend.endpoints[..first]);
+        let resolved = match &backend.external {
+            Some(name) => Some(Box::pin(self.front.pods.resolve(name)).await),
+            None => None,
+        };
+        let endpoints = resolved.as_ref().unwrap_or(&backend.endpoints);
+        if endpoints.is_empty() {
+            return say(StatusCode::BAD_GATEWAY, "the external name has no usable address");
+        }
+        let first = rand::random_range(0..endpoints.len());
+        let all = endpoints[first..].iter().chain(&endpoints[..first]);
         for endpoint in all.take(TRIES) {
             let answer = std::pin::pin!(async {
                 match backend.http2 {

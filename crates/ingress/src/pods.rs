@@ -3,7 +3,7 @@
 //! They are kept by address: hyper's own pool goes by URLs, and costs a proxy a fifth of its time.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context as TaskContext, Poll};
@@ -32,6 +32,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 type Idle = Arc<Mutex<BTreeMap<SocketAddr, Vec<(SendRequest<Lent>, bool)>>>>;
 /// The same for HTTP/2, where one serves all requests.
 type Shared = Arc<Mutex<BTreeMap<SocketAddr, (http2::SendRequest<Lent>, bool)>>>;
+/// Addresses of external hosts and ports, until the next sweep.
+type Names = Arc<Mutex<BTreeMap<(String, u16), Vec<SocketAddr>>>>;
 
 /// Why a pod has not answered.
 #[derive(Debug)]
@@ -46,14 +48,36 @@ pub(crate) enum Failure {
 pub(crate) struct Pods {
     idle: Idle,
     shared: Shared,
+    names: Names,
     ctx: Context,
 }
 
 impl Pods {
     pub(crate) fn new(ctx: &Context) -> Self {
-        let (idle, shared) = (Idle::default(), Shared::default());
-        ctx.tasks.endless("idle connections", sweep(idle.clone(), shared.clone()));
-        Self { idle, shared, ctx: ctx.clone() }
+        let (idle, shared, names) = (Idle::default(), Shared::default(), Names::default());
+        ctx.tasks.endless("idle connections", sweep(idle.clone(), shared.clone(), names.clone()));
+        Self { idle, shared, names, ctx: ctx.clone() }
+    }
+
+    /// The addresses of an external host. As in EndpointSlices none is loopback or link-local: what listens there trusts this machine.
+    pub(crate) async fn resolve(&self, name: &(String, u16)) -> Vec<SocketAddr> {
+        if let Some(known) = self.names.lock().get(name) {
+            return known.clone();
+        }
+        let mut found: Vec<_> = match tokio::net::lookup_host(name.clone()).await {
+            Ok(found) => found.collect(),
+            Err(error) => {
+                tracing::info!(host = name.0, %error, "external name not resolved");
+                return Vec::new();
+            }
+        };
+        found.retain(|address| match address.ip().to_canonical() {
+            ip if ip.is_loopback() || ip.is_unspecified() => false,
+            IpAddr::V4(ip) => !ip.is_link_local(),
+            IpAddr::V6(ip) => !ip.is_unicast_link_local(),
+        });
+        self.names.lock().insert(name.clone(), found.clone());
+        found
     }
 
     /// Sends a request over HTTP/1.1; returns with the head of the answer.
@@ -159,9 +183,10 @@ fn request(head: &Parts, uri: Uri, body: &Lent) -> Request<Lent> {
 }
 
 /// Closes connections that nobody uses, also those to pods that are gone.
-async fn sweep(idle: Idle, shared: Shared) {
+async fn sweep(idle: Idle, shared: Shared, names: Names) {
     loop {
         tokio::time::sleep(IDLE_TIMEOUT).await;
+        names.lock().clear();
         shared.lock().retain(|_, (_, used)| std::mem::take(used));
         idle.lock().retain(|_, kept| {
             kept.retain_mut(|(_, used)| std::mem::take(used));

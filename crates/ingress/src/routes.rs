@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{Service, ServicePort};
+use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{Ingress, IngressBackend, IngressClass};
 
@@ -29,6 +29,8 @@ pub struct Backend {
     pub ingress: String,
     /// Ready pods.
     pub endpoints: Vec<SocketAddr>,
+    /// In their place, host and port that a Service of type ExternalName stands for.
+    pub external: Option<(String, u16)>,
     /// Whether they speak HTTP/2 without TLS, as gRPC servers do.
     pub http2: bool,
     /// How long an answer may take to begin.
@@ -82,27 +84,47 @@ pub struct World<'a> {
 }
 
 impl World<'_> {
+    fn service(&self, namespace: &str, name: &str) -> Option<&ServiceSpec> {
+        let service = self.services.iter().find(|service| {
+            service.metadata.namespace.as_deref() == Some(namespace)
+                && service.metadata.name.as_deref() == Some(name)
+        });
+        service?.spec.as_ref()
+    }
+
+    /// The host of an ExternalName. That of another Service is its address, since the machine's resolver does not know the name.
+    fn external_host(&self, service: &ServiceSpec) -> Option<String> {
+        let is_external = service.type_.as_deref() == Some("ExternalName");
+        let host = service.external_name.as_ref().filter(|_| is_external)?;
+        let inner = match host.split('.').collect::<Vec<_>>()[..] {
+            [name, namespace, "svc", ..] => self.service(namespace, name),
+            _ => None,
+        };
+        let address = inner.and_then(|inner| inner.cluster_ip.as_ref()).filter(|ip| *ip != "None");
+        Some(address.unwrap_or(host).clone())
+    }
+
     fn backend(&self, ingress: &Ingress, backend: &IngressBackend) -> Option<Backend> {
         let namespace = ingress.metadata.namespace.as_deref()?;
         let asked = backend.service.as_ref()?;
-        let service = self.services.iter().find(|service| {
-            service.metadata.namespace.as_deref() == Some(namespace)
-                && service.metadata.name.as_deref() == Some(asked.name.as_str())
-        });
+        let service = self.service(namespace, &asked.name);
         let wanted = asked.port.as_ref()?;
         let is = |port: &&ServicePort| match (&wanted.name, wanted.number) {
             (Some(name), _) => port.name.as_ref() == Some(name),
             (None, number) => number == Some(port.port),
         };
-        let ports = service.and_then(|service| service.spec.as_ref()?.ports.as_ref());
+        let ports = service.and_then(|service| service.ports.as_ref());
         let tcp = |port: &&ServicePort| matches!(port.protocol.as_deref(), None | Some("TCP"));
         let port = ports.and_then(|ports| ports.iter().filter(tcp).find(is));
         let annotation = |key: &str| ingress.metadata.annotations.as_ref()?.get(key);
         let protocol = port.and_then(|port| port.app_protocol.as_deref()).unwrap_or_default();
         let seconds = annotation(TIMEOUT).and_then(|text| text.parse().ok());
+        let number =
+            port.map(|port| port.port).or(wanted.number).and_then(|n| u16::try_from(n).ok());
         Some(Backend {
             ingress: format!("{namespace}/{}", ingress.metadata.name.as_deref()?),
             endpoints: port.map(|p| self.endpoints(namespace, &asked.name, p)).unwrap_or_default(),
+            external: service.and_then(|service| self.external_host(service)).zip(number),
             http2: matches!(protocol, "kubernetes.io/h2c" | "grpc" | "h2c"),
             timeout: seconds.map_or(DEFAULT_TIMEOUT, Duration::from_secs),
             rate: annotation(RATE).and_then(|text| text.parse().ok()).filter(|rate| *rate > 0),

@@ -48,6 +48,16 @@ $slice
 POST ingresses {$a, spec: {rules: [{host: tcp, $all}]}}
 soon $ask tcp -> 0 a1
 
+## A backend may be an ExternalName, but not one of the machine's loopback
+POST services {$a, spec: {$ports}}
+$slice
+POST services {metadata: {name: b}, spec: {type: ExternalName, externalName: a.$ns.svc.cluster.local}}
+POST ingresses {$a, spec: {rules: [{host: external,
+  http: {paths: [{path: /, pathType: Prefix, backend: {service: {name: b, port: {number: 81}}}}]}}]}}
+soon $ask external -> 0 a1
+PATCH services/b {spec: {externalName: localhost}}
+soon $ask external -> 0 "~no usable address"
+
 ## An Ingress is served once its class is ours, also if an annotation repeats the name
 POST services {$a, spec: {$ports}}
 $slice
