@@ -4,9 +4,8 @@
 //! Pods, clients and the node are network namespaces of one process.
 #![allow(clippy::disallowed_methods, clippy::unwrap_used)] // a test as a whole
 
-use std::collections::BTreeSet;
 use std::io::{Read, Write};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, TcpStream, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, TcpListener, TcpStream, UdpSocket};
 use std::process::{Command, ExitCode};
 use std::str::FromStr as _;
 use std::sync::Arc;
@@ -27,6 +26,7 @@ use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
 
 mod host_ports;
+mod ipv6;
 mod local;
 mod sctp;
 mod space;
@@ -47,7 +47,7 @@ const TAKEOVER_MAX: Duration = Duration::from_secs(2);
 type Case = (&'static str, fn(Mode));
 
 /// What every mode does.
-const CASES: [Case; 8] = [
+const CASES: [Case; 9] = [
     ("Services reach their pods, and refuse without", reach),
     ("traffic that is to stay on a node is that of outsiders", local::insiders),
     ("a client keeps its pod", affinity),
@@ -56,6 +56,7 @@ const CASES: [Case; 8] = [
     ("NetworkPolicies hold for clients of Services", policies),
     ("host ports lead to their pods", host_ports::host_ports),
     ("the daemon follows the objects, and is killed", daemon),
+    ("Services of IPv6 reach their pods", ipv6::reach),
 ];
 
 /// What runs inside the machine.
@@ -77,7 +78,6 @@ pub(crate) fn trials() -> Vec<Trial> {
             ("root_modes_nftables", || {
                 cases(Mode::Nftables);
                 alone(many);
-                alone(six);
                 Ok(())
             }),
         ),
@@ -156,7 +156,7 @@ impl Served {
         let runtime = tokio::runtime::Builder::new_multi_thread();
         let runtime = { runtime }.worker_threads(2).enable_all().build().unwrap();
         let ctx = daemon::Context::new(CancellationToken::new());
-        let force = runtime.block_on(Force::new(config, &ctx)).unwrap();
+        let (force, _) = runtime.block_on(proxy::mode::start(config, &ctx)).unwrap();
         Self { force, fronts: Fronts::default(), known: false, runtime }
     }
 
@@ -606,73 +606,4 @@ fn balancers(network: &str, cluster: &str, family: &str) {
     for daemon in daemons {
         daemon.join().unwrap();
     }
-}
-
-/// Services of IPv6 reach their pods by packet rules of their own, and refuse without.
-fn six() {
-    let cluster = Ipv6Addr::from_str("fd00:96::9").unwrap();
-    let pods = [5, 6].map(|last| {
-        let space = Space::new([10, 244, 0, last].into());
-        let (link, address) = (format!("to-{last}"), format!("fd00:244::{last}"));
-        ip(&format!("addr add fe80::1/64 dev {link} nodad"));
-        ip(&format!("route add {address}/128 dev {link}"));
-        let own = address.clone();
-        space.run(move || {
-            ip(&format!("addr add {own}/128 dev eth0 nodad"));
-            ip("route add default via fe80::1 dev eth0");
-            let listener = TcpListener::bind((own.as_str(), 8080)).unwrap();
-            std::thread::spawn(move || {
-                for stream in listener.incoming() {
-                    stream.unwrap().write_all(&[last]).unwrap();
-                }
-            });
-        });
-        (space, address.parse::<Ipv6Addr>().unwrap())
-    });
-    ip("addr add fd00::1/128 dev lo nodad");
-    let ask = move || {
-        let mut stream = TcpStream::connect_timeout(&(cluster, 80).into(), TIMEOUT)?;
-        let mut answer = [0];
-        stream.read_exact(&mut answer).map(|()| answer[0])
-    };
-    let api = FakeApi::new();
-    let put = |affinity: &str, pods: &[Ipv6Addr]| {
-        let (metadata, ips) =
-            (json!({"name": "web", "namespace": "ns"}), json!([CLUSTER, cluster]));
-        let spec = json!({"clusterIP": CLUSTER, "clusterIPs": ips, "sessionAffinity": affinity, "ports": [{"port": 80}]});
-        api.put("", "services", json!({"metadata": metadata, "spec": spec}));
-        let labels = json!({"kubernetes.io/service-name": "web"});
-        let endpoints: Vec<_> = pods.iter().map(|pod| json!({"addresses": [pod]})).collect();
-        let slice = json!({
-            "metadata": {"name": "web-1", "namespace": "ns", "labels": labels},
-            "addressType": "IPv6", "ports": [{"name": "", "port": 8080}], "endpoints": endpoints
-        });
-        api.put("discovery.k8s.io", "endpointslices", slice);
-    };
-    let addresses = pods.each_ref().map(|(_, address)| *address);
-    put("None", &addresses);
-    let config = proxy::Config {
-        pod_cidr: "10.244.0.0/16,fd00:244::/64".into(),
-        service_cidr: "10.96.0.0/16,fd00:96::/112".into(),
-        ..config(Mode::Nftables)
-    };
-    let many = |ask: &dyn Fn() -> u8| -> BTreeSet<u8> { (0..30).map(|_| ask()).collect() };
-    std::thread::scope(|threads| {
-        let stop = CancellationToken::new();
-        let (ctx, channel) = (daemon::Context::new(stop.clone()), api.channel());
-        // In this thread's network.
-        threads.spawn(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            runtime.unwrap().block_on(proxy::start(&config, channel, ctx)).unwrap();
-        });
-        let _stop = stop.drop_guard();
-        soon("IPv6 is served", || ask().ok());
-        assert_eq!(many(&|| ask().unwrap()), [5, 6].into(), "{}", rules());
-        assert_eq!(many(&|| pods[0].0.run(ask).unwrap()), [5, 6].into(), "{}", rules());
-        put("ClientIP", &addresses);
-        soon("a client keeps its pod", || (many(&|| ask().unwrap()).len() == 1).then_some(()));
-        put("None", &[]);
-        let refused = std::io::ErrorKind::ConnectionRefused;
-        soon("nobody serves", || ask().err().filter(|error| error.kind() == refused));
-    });
 }

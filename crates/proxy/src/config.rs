@@ -126,8 +126,6 @@ impl daemon::Config for Config {
         let services = Ranges::parse(&self.service_cidr).context("service_cidr")?;
         let alike = pods.families() == services.families();
         ensure!(alike, "pod_cidr and service_cidr: both need ranges of the same families");
-        let served = pods.four.is_some() || self.mode == Mode::Nftables;
-        ensure!(served, "mode: without IPv4, Services are served by nftables only");
         self.node_ips()?;
         self.dns_address()?;
         let (wanted, known) = (self.ipvs_scheduler.as_str(), ipvs::SCHEDULERS);
@@ -155,7 +153,7 @@ mod tests {
         let mut config = Config { pod_cidr, service_cidr, ..Config::default() };
         assert!(config.check().is_ok());
         config.mode = Mode::Ipvs;
-        assert!(config.check().unwrap_err().to_string().contains("nftables only"));
+        assert!(config.check().is_ok());
         let mut config = Config { node_ip: "192.0.2.1,2001:db8::1".into(), ..Config::default() };
         assert!(config.check().is_ok());
         assert_eq!(first::<Ipv6Addr>(&config.node_ips().unwrap()), "2001:db8::1".parse().ok());

@@ -94,8 +94,7 @@ pub(crate) async fn run(client: Client, place: Place, ctx: Context) -> anyhow::R
                 hold(&cache, name, mode, &mut four, &ctx).await?;
             }
             if place.pods.six.is_some() {
-                // Packet rules alone serve IPv6, in every mode.
-                hold(&cache, name, Mode::Nftables, &mut six, &ctx).await?;
+                hold(&cache, name, mode, &mut six, &ctx).await?;
             }
             anyhow::Ok(())
         };

@@ -5,7 +5,7 @@
 //! it takes no new connections, and goes when the last one has ended.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{Ipv4Addr, Ipv6Addr};
 
 use anyhow::Context as _;
 use daemon::Context;
@@ -14,6 +14,7 @@ use rtnetlink::packet_route::address::AddressAttribute;
 use rtnetlink::{Handle, LinkDummy};
 
 use crate::model::{Front, Model, Protocol, Target};
+use crate::nft::Family;
 use crate::routes::{self, link, netlink};
 
 mod kernel;
@@ -38,37 +39,37 @@ const SWITCHES: [(&str, &str); 5] = [
 
 /// Where clients come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Server {
-    address: Ipv4Addr,
+struct Server<A> {
+    address: A,
     protocol: u8,
     port: u16,
 }
 
 /// What they find there.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Service {
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Service<A> {
     scheduler: String,
     /// How long a client keeps its pod; 0 where it does not.
     persistence_s: u32,
     /// By weight.
-    pods: BTreeMap<Target, u32>,
+    pods: BTreeMap<Target<A>, u32>,
 }
 
-type Table = BTreeMap<Server, Service>;
+type Table<A> = BTreeMap<Server<A>, Service<A>>;
 
 /// One message to the kernel.
 #[derive(Debug, PartialEq, Eq)]
-enum Op {
-    AddServer(Server, Service),
-    EditServer(Server, Service),
-    RemoveServer(Server),
-    AddPod(Server, Target, u32),
-    EditPod(Server, Target, u32),
-    RemovePod(Server, Target),
+enum Op<A> {
+    AddServer(Server<A>, Service<A>),
+    EditServer(Server<A>, Service<A>),
+    RemoveServer(Server<A>),
+    AddPod(Server<A>, Target<A>, u32),
+    EditPod(Server<A>, Target<A>, u32),
+    RemovePod(Server<A>, Target<A>),
 }
 
 /// What `model` asks for on a machine with these addresses.
-fn table(model: &Model, own: &BTreeSet<Ipv4Addr>, scheduler: &str) -> Table {
+fn table<A: Family>(model: &Model<A>, own: &BTreeSet<A>, scheduler: &str) -> Table<A> {
     let mut table = Table::new();
     for (front, backend) in &model.fronts {
         let (addresses, protocol, port) = match front {
@@ -81,7 +82,7 @@ fn table(model: &Model, own: &BTreeSet<Ipv4Addr>, scheduler: &str) -> Table {
         for address in addresses {
             // The cluster's DNS leads to itself, on every node.
             let itself = service.pods.contains_key(&Target { address, port });
-            if !itself && !address.is_loopback() {
+            if !itself && !address.into().is_loopback() {
                 let server = Server { address, protocol: protocol.number(), port };
                 table.insert(server, service.clone());
             }
@@ -92,7 +93,7 @@ fn table(model: &Model, own: &BTreeSet<Ipv4Addr>, scheduler: &str) -> Table {
 
 /// Leaves pods in the table that are gone from the model, without weight, for as long as they are `busy`. Not those of UDP:
 /// its clients may never pause.
-fn drain(old: &Table, new: &mut Table, busy: &BTreeSet<(Server, Target)>) {
+fn drain<A: Family>(old: &Table<A>, new: &mut Table<A>, busy: &BTreeSet<(Server<A>, Target<A>)>) {
     for (server, service) in new.iter_mut().filter(|(s, _)| s.protocol != Protocol::Udp.number()) {
         for (pod, weight) in old.get(server).iter().flat_map(|old| &old.pods) {
             if *weight > 0 || busy.contains(&(*server, pod.clone())) {
@@ -103,17 +104,17 @@ fn drain(old: &Table, new: &mut Table, busy: &BTreeSet<(Server, Target)>) {
     new.retain(|_, service| !service.pods.is_empty());
 }
 
-fn drains(service: &Service) -> bool {
+fn drains<A: Family>(service: &Service<A>) -> bool {
     service.pods.values().any(|weight| *weight == 0)
 }
 
 /// What turns `old` into `new`: one message for each entry that differs.
-fn diff(old: &Table, new: &Table) -> Vec<Op> {
+fn diff<A: Family>(old: &Table<A>, new: &Table<A>) -> Vec<Op<A>> {
     let gone = old.keys().filter(|server| !new.contains_key(*server));
-    let mut ops: Vec<Op> = gone.map(|server| Op::RemoveServer(*server)).collect();
+    let mut ops: Vec<Op<A>> = gone.map(|server| Op::RemoveServer(*server)).collect();
     for (server, service) in new {
         let before = old.get(server);
-        let same = |b: &Service| {
+        let same = |b: &Service<A>| {
             (&b.scheduler, b.persistence_s) == (&service.scheduler, service.persistence_s)
         };
         match before {
@@ -137,15 +138,15 @@ fn diff(old: &Table, new: &Table) -> Vec<Op> {
 }
 
 /// The kernel's table, as far as we know it.
-pub(crate) struct Ipvs {
+pub(crate) struct Ipvs<A> {
     scheduler: String,
     /// None where it has to be read first.
-    known: Option<Table>,
+    known: Option<Table<A>>,
     node: Handle,
     holder: u32,
 }
 
-impl Ipvs {
+impl<A: Family> Ipvs<A> {
     /// Takes over what the kernel has.
     pub(crate) async fn new(scheduler: &str, ctx: &Context) -> anyhow::Result<Self> {
         kernel::family()?;
@@ -164,8 +165,8 @@ impl Ipvs {
     /// Serves what `model` asks for and nothing else. `nodes` are addresses of nodes, which are theirs alone.
     pub(crate) async fn set(
         &mut self,
-        model: &Model,
-        nodes: &BTreeSet<Ipv4Addr>,
+        model: &Model<A>,
+        nodes: &BTreeSet<A>,
     ) -> anyhow::Result<()> {
         let own = routes::own_addresses()?;
         let old = match self.known.take() {
@@ -189,12 +190,12 @@ impl Ipvs {
         self.known.iter().flat_map(BTreeMap::values).any(drains)
     }
 
-    /// Gives the interface exactly these addresses.
-    async fn hold(&self, mut addresses: BTreeSet<Ipv4Addr>) -> anyhow::Result<()> {
+    /// Gives the interface exactly these addresses of their family.
+    async fn hold(&self, mut addresses: BTreeSet<A>) -> anyhow::Result<()> {
         let mut held = self.node.address().get().set_link_index_filter(self.holder).execute();
         while let Some(message) = held.try_next().await.context("list Services' addresses")? {
             let address = message.attributes.iter().find_map(|attribute| match attribute {
-                AddressAttribute::Local(IpAddr::V4(address)) => Some(*address),
+                AddressAttribute::Address(address) => A::of(*address),
                 _ => None,
             });
             if address.is_some_and(|address| !addresses.remove(&address)) {
@@ -203,7 +204,13 @@ impl Ipvs {
             }
         }
         for address in addresses {
-            let new = self.node.address().add(self.holder, IpAddr::V4(address), 32).execute().await;
+            let address = address.into();
+            let new = self
+                .node
+                .address()
+                .add(self.holder, address, routes::whole(address))
+                .execute()
+                .await;
             new.with_context(|| format!("give {address} to {HOLDER}"))?;
         }
         Ok(())
@@ -213,8 +220,8 @@ impl Ipvs {
 /// Removes all of it, if there is any.
 pub(crate) async fn remove(node: &Handle) -> anyhow::Result<()> {
     let Some(holder) = link(node, HOLDER).await else { return Ok(()) };
-    let gone = kernel::read()?.into_keys().map(Op::RemoveServer);
-    kernel::apply(&gone.collect::<Vec<_>>())?;
+    kernel::apply(&diff(&kernel::read::<Ipv4Addr>()?, &Table::new()))?;
+    kernel::apply(&diff(&kernel::read::<Ipv6Addr>()?, &Table::new()))?;
     node.link().del(holder).execute().await.with_context(|| format!("remove {HOLDER}"))
 }
 
@@ -230,7 +237,7 @@ mod tests {
         Target { address: Ipv4Addr::new(10, 244, 0, last), port: 8080 }
     }
 
-    fn wanted(pods: &[u8], protocol: Protocol) -> Table {
+    fn wanted(pods: &[u8], protocol: Protocol) -> Table<Ipv4Addr> {
         let targets = pods.iter().copied().map(pod).collect();
         let backend = Backend { targets, ..Backend::default() };
         let fronts = [
@@ -240,7 +247,7 @@ mod tests {
         table(&Model { fronts: fronts.into(), ..Model::default() }, &[NODE].into(), "rr")
     }
 
-    fn server(address: Ipv4Addr, port: u16) -> Server {
+    fn server(address: Ipv4Addr, port: u16) -> Server<Ipv4Addr> {
         Server { address, protocol: 6, port }
     }
 

@@ -39,7 +39,6 @@ pub mod ruleset;
 pub use config::Config;
 use config::Ranges;
 use fronts::Fronts;
-use mode::Force;
 pub use mode::Mode;
 use model::{Address, Model, Place};
 use parking_lot::Mutex;
@@ -83,7 +82,7 @@ pub fn start(config: &Config, channel: Channel, ctx: Context) -> Running<'_> {
 async fn forward(config: &Config, channel: Channel, ctx: Context) -> anyhow::Result<()> {
     let client = Client::new(channel, "kube-proxy");
     prepare(config, &client, &ctx).await?;
-    let mut force = Force::new(config, &ctx).await?;
+    let (mut force, mut force_six) = mode::start(config, &ctx).await?;
     let cache = follow(config, client, &ctx);
     let checks = health::Checks::start(&ctx);
     let (balancers, balancers_six) = (announce::start(&ctx), announce::start(&ctx));
@@ -95,7 +94,8 @@ async fn forward(config: &Config, channel: Channel, ctx: Context) -> anyhow::Res
     }
     let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MOST);
     let (mut fronts, mut fronts_six, mut last_zone) = (Fronts::default(), Fronts::default(), None);
-    let (mut seen, mut nodes, mut last_nodes) = (0, BTreeSet::new(), BTreeSet::new());
+    let (mut seen, mut nodes) = (0, (BTreeSet::new(), BTreeSet::new()));
+    let mut last_nodes = nodes.clone();
     // Whether all fronts are served as they should be.
     let mut written = false;
     while !ctx.shutdown.is_cancelled() {
@@ -114,16 +114,16 @@ async fn forward(config: &Config, channel: Channel, ctx: Context) -> anyhow::Res
         let six = fronts_six.update(keys.iter().map(|key| asked(&cache, key, place, &own)));
         checks.set(&fronts_six.checks().into_iter().chain(fronts.checks()).collect());
         if cache.revision::<Node>() != seen {
-            (seen, nodes) = (cache.revision::<Node>(), addresses(&cache));
+            (seen, nodes) = (cache.revision::<Node>(), (addresses(&cache), addresses(&cache)));
         }
         announce(&cache, &config.node_name, &fronts, &balancers);
         announce(&cache, &config.node_name, &fronts_six, &balancers_six);
         let (mut wait, rested) = (None, tokio::time::sleep(GATHER));
         let changed = four.0 != four.1 || six.0 != six.1 || nodes != last_nodes;
-        if !written || changed || force.pending() {
-            let mut result = force.set(written.then_some(four), &fronts, &nodes).await;
+        if !written || changed || force.pending() || force_six.pending() {
+            let mut result = force.set(written.then_some(four), &fronts, &nodes.0).await;
             if result.is_ok() {
-                result = force.set_six(written.then_some(six), &fronts_six).await;
+                result = force_six.set(written.then_some(six), &fronts_six, &nodes.1).await;
             }
             written = result.is_ok();
             last_nodes.clone_from(&nodes);
@@ -131,7 +131,7 @@ async fn forward(config: &Config, channel: Channel, ctx: Context) -> anyhow::Res
                 Ok(()) => {
                     ctx.health.started();
                     backoff.reset();
-                    wait = force.pending().then_some(PENDING);
+                    wait = (force.pending() || force_six.pending()).then_some(PENDING);
                 }
                 Err(error) => {
                     let error = format!("{error:#}");

@@ -3,15 +3,14 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use anyhow::Context as _;
 use daemon::Context;
 use rtnetlink::Handle;
 use serde::{Deserialize, Serialize};
 
-use crate::config::{Config, Ranges, first};
+use crate::config::{Config, first};
 use crate::fronts::Fronts;
 use crate::ipvs::{self, Ipvs};
-use crate::model::{Cidr, Model};
+use crate::model::{Cidr, Model, range};
 use crate::nft::Family;
 use crate::relay::{self, Relay};
 use crate::{conntrack, nft, routes, ruleset};
@@ -29,56 +28,54 @@ pub enum Mode {
     Ipvs,
 }
 
-/// A mode at work.
-pub struct Force {
-    with: With,
-    /// Those of the cluster, by the families that it has.
-    pods: Ranges,
+/// A mode at work in one address family.
+pub struct Force<A = Ipv4Addr> {
+    with: With<A>,
+    /// The range of the cluster's pods; none if it does not have this family.
+    pods: Option<Cidr<A>>,
     node: Handle,
     ctx: Context,
 }
 
-enum With {
+enum With<A> {
     Nftables,
-    Userspace(Relay),
-    Ipvs(Ipvs),
+    Userspace(Relay<A>),
+    Ipvs(Ipvs<A>),
 }
 
-impl Force {
-    /// Begins, and removes what other modes have left.
-    ///
-    /// # Errors
-    /// When the kernel lacks what the mode needs.
-    pub async fn new(config: &Config, ctx: &Context) -> anyhow::Result<Self> {
-        let (pods, services) =
-            (Ranges::parse(&config.pod_cidr)?, Ranges::parse(&config.service_cidr)?);
-        let node = routes::netlink(ctx)?;
-        if config.mode != Mode::Ipvs {
-            ipvs::remove(&node).await?;
-        }
-        if config.mode != Mode::Userspace {
-            relay::remove(&node).await?;
-        }
-        let own = config.node_ips()?;
-        let (source, source_six) = (first::<Ipv4Addr>(&own), first::<Ipv6Addr>(&own));
-        let four = services.four.filter(|_| config.mode != Mode::Userspace);
-        let four = four.map(|r| ((r.base.into(), r.prefix), source.map(IpAddr::from)));
-        let six = services.six.map(|r| ((r.base.into(), r.prefix), source_six.map(IpAddr::from)));
-        if six.is_some() {
+/// Begins in both families, and removes what other modes have left.
+///
+/// # Errors
+/// When the kernel lacks what the mode needs.
+pub async fn start(config: &Config, ctx: &Context) -> anyhow::Result<(Force, Force<Ipv6Addr>)> {
+    let node = routes::netlink(ctx)?;
+    if config.mode != Mode::Ipvs {
+        ipvs::remove(&node).await?;
+    }
+    relay::remove(&node).await?;
+    Ok((Force::new(config, node.clone(), ctx).await?, Force::new(config, node, ctx).await?))
+}
+
+impl<A: Family> Force<A> {
+    async fn new(config: &Config, node: Handle, ctx: &Context) -> anyhow::Result<Self> {
+        let [pods, services] =
+            [&config.pod_cidr, &config.service_cidr].map(|all| all.split(',').find_map(range::<A>));
+        let Some(services) = services else {
+            return Ok(Self { with: With::Nftables, pods: None, node, ctx: ctx.clone() });
+        };
+        let source = first::<A>(&config.node_ips()?);
+        if services.base.into().is_ipv6() {
             routes::forward_six()?;
         }
-        let kept: Vec<_> = four.into_iter().chain(six).collect();
-        for (range, source) in &kept {
-            routes::services(&node, *range, *source).await?;
+        if config.mode != Mode::Userspace {
+            let (range, source) = (routes::range_of(services), source.map(A::into));
+            routes::services(&node, range, source).await?;
+            ctx.tasks.part("route of Services", routes::keep_services(range, source, ctx.clone()));
         }
-        ctx.tasks.part("routes of Services", routes::keep_services(kept, ctx.clone()));
         let with = match config.mode {
             Mode::Nftables => With::Nftables,
             Mode::Ipvs => With::Ipvs(Ipvs::new(&config.ipvs_scheduler, ctx).await?),
-            Mode::Userspace => {
-                let services = services.four.context("service_cidr: no range of IPv4")?;
-                With::Userspace(Relay::new(services, source, ctx).await?)
-            }
+            Mode::Userspace => With::Userspace(Relay::new(services, source, ctx).await?),
         };
         Ok(Self { with, pods, node, ctx: ctx.clone() })
     }
@@ -90,17 +87,17 @@ impl Force {
     /// When the kernel refuses.
     pub async fn set(
         &mut self,
-        change: Option<(Model, Model)>,
-        fronts: &Fronts,
-        nodes: &BTreeSet<Ipv4Addr>,
+        change: Option<(Model<A>, Model<A>)>,
+        fronts: &Fronts<A>,
+        nodes: &BTreeSet<A>,
     ) -> anyhow::Result<()> {
-        let Some(pods) = self.pods.four else { return Ok(()) };
+        let Some(pods) = self.pods else { return Ok(()) };
         let (old, new) = match change {
             Some((old, new)) => (Some(old), new),
             None => (None, fronts.all()),
         };
         let ctx = self.ctx.clone();
-        let write = async |old: Option<Model>, new: Model, balance: bool| {
+        let write = async |old: Option<Model<A>>, new: Model<A>, balance: bool| {
             ctx.tasks.blocking(move || self::write(old.as_ref(), &new, pods, balance)).await?
         };
         let host_ports = new.clone().only(true);
@@ -120,40 +117,26 @@ impl Force {
                         "no packet rules: no host ports, and pods keep their addresses outside"
                     );
                 }
+                let prefix = routes::whole(A::ANY.into());
                 let mut served = fronts.all().only(false);
                 for backend in
                     served.fronts.values_mut().filter(|b| b.insiders_only && b.sources.is_empty())
                 {
-                    let nodes = nodes.iter().map(|base| Cidr { base: *base, prefix: 32 });
+                    let nodes = nodes.iter().map(|base| Cidr { base: *base, prefix });
                     backend.sources = nodes.chain([pods]).collect();
                 }
                 relay.set(served, nodes).await?;
             }
         }
         for pod in host_ports.fronts.values().flat_map(|backend| &backend.targets) {
-            if let Err(error) = routes::let_loopback_reach(&self.node, pod.address).await {
-                let (error, pod) = (format!("{error:#}"), pod.address);
+            // IPv6 has no such switch.
+            let IpAddr::V4(pod) = pod.address.into() else { continue };
+            if let Err(error) = routes::let_loopback_reach(&self.node, pod).await {
+                let error = format!("{error:#}");
                 tracing::warn!(error, %pod, "host ports do not answer at the loopback address");
             }
         }
         Ok(())
-    }
-
-    /// The same for IPv6, which packet rules serve in every mode.
-    ///
-    /// # Errors
-    /// When the kernel refuses.
-    pub async fn set_six(
-        &mut self,
-        change: Option<(Model<Ipv6Addr>, Model<Ipv6Addr>)>,
-        fronts: &Fronts<Ipv6Addr>,
-    ) -> anyhow::Result<()> {
-        let Some(pods) = self.pods.six else { return Ok(()) };
-        let (old, new) = match change {
-            Some((old, new)) => (Some(old), new),
-            None => (None, fronts.all()),
-        };
-        self.ctx.tasks.blocking(move || write(old.as_ref(), &new, pods, true)).await?
     }
 
     /// Whether something has to wait: pods for the end of their last connection, or a socket for its port. Then [`Force::set`]

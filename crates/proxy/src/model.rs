@@ -44,9 +44,14 @@ impl Protocol {
 }
 
 /// An address of one family. A Service of both has a model for each.
-pub trait Address: Copy + Debug + Display + Ord + FromStr + Send + Sync + 'static {
+pub trait Address:
+    Copy + Debug + Display + Ord + FromStr + Into<IpAddr> + Send + Sync + 'static
+{
     /// What EndpointSlices call the family.
     const FAMILY: &'static str;
+
+    /// Where a socket listens at all addresses.
+    const ANY: Self;
 
     /// As in a packet.
     fn bytes(self) -> Vec<u8>;
@@ -57,6 +62,7 @@ pub trait Address: Copy + Debug + Display + Ord + FromStr + Send + Sync + 'stati
 
 impl Address for Ipv4Addr {
     const FAMILY: &'static str = "IPv4";
+    const ANY: Self = Self::UNSPECIFIED;
 
     fn bytes(self) -> Vec<u8> {
         self.octets().to_vec()
@@ -69,6 +75,7 @@ impl Address for Ipv4Addr {
 
 impl Address for Ipv6Addr {
     const FAMILY: &'static str = "IPv6";
+    const ANY: Self = Self::UNSPECIFIED;
 
     fn bytes(self) -> Vec<u8> {
         self.octets().to_vec()

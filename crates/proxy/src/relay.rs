@@ -4,14 +4,17 @@
 //! UDP. A pod sees the node as its client. Whoever is being served stays with his pod when others come or go.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
+use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use daemon::Context;
 use nix::sys::resource::{Resource, getrlimit};
-use nix::sys::socket::{setsockopt, sockopt};
+use nix::sys::socket::{
+    self, AddressFamily, Backlog, SockFlag, SockType, SockaddrStorage, setsockopt, sockopt,
+};
 use parking_lot::Mutex;
 use tokio::io::copy_bidirectional_with_sizes;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
@@ -19,6 +22,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinHandle;
 
 use crate::model::{Backend, Cidr, Front, Model, Protocol, Target};
+use crate::nft::Family;
 use crate::routes;
 
 mod datagrams;
@@ -46,18 +50,29 @@ const SILENCE_S: u32 = 120;
 const NO_FILES: Duration = Duration::from_millis(100);
 
 /// The pods behind a socket, and who was sent where.
-#[derive(Debug, Default)]
-struct Open {
-    backend: Backend,
+#[derive(Debug)]
+struct Open<A> {
+    backend: Backend<A>,
     turn: usize,
     /// Their pod, and until when they keep it.
-    clients: BTreeMap<Ipv4Addr, (Target, Duration)>,
+    clients: BTreeMap<A, (Target<A>, Duration)>,
     swept: Duration,
 }
 
-impl Open {
+impl<A> Default for Open<A> {
+    fn default() -> Self {
+        Self {
+            backend: Backend::default(),
+            turn: 0,
+            clients: BTreeMap::new(),
+            swept: Duration::ZERO,
+        }
+    }
+}
+
+impl<A: Family> Open<A> {
     /// The pods to try for a client, the best first; none if it may not ask.
-    fn choose(&mut self, client: Ipv4Addr, now: Duration) -> Vec<Target> {
+    fn choose(&mut self, client: A, now: Duration) -> Vec<Target<A>> {
         let Backend { targets, sources, .. } = &self.backend;
         if !sources.is_empty() && !sources.iter().any(|range| range.contains(client)) {
             return Vec::new();
@@ -75,7 +90,7 @@ impl Open {
     }
 
     /// Notes who got which pod, where clients keep theirs.
-    fn remember(&mut self, client: Ipv4Addr, pod: Target, now: Duration) {
+    fn remember(&mut self, client: A, pod: Target<A>, now: Duration) {
         let Some(timeout_s) = self.backend.affinity_s else { return };
         if self.clients.len() >= CLIENTS_MAX && now >= self.swept + SWEEP {
             self.swept = now;
@@ -88,20 +103,20 @@ impl Open {
 }
 
 /// What all sockets share.
-struct Shared {
-    fronts: Mutex<BTreeMap<Front, Open>>,
+struct Shared<A> {
+    fronts: Mutex<BTreeMap<Front<A>, Open<A>>>,
     connections: Arc<Semaphore>,
     flows: Arc<Semaphore>,
     ctx: Context,
 }
 
-impl Shared {
-    fn choose(&self, front: &Front, client: Ipv4Addr) -> Vec<Target> {
+impl<A: Family> Shared<A> {
+    fn choose(&self, front: &Front<A>, client: A) -> Vec<Target<A>> {
         let now = self.ctx.clock.monotonic();
         self.fronts.lock().get_mut(front).map(|o| o.choose(client, now)).unwrap_or_default()
     }
 
-    fn remember(&self, front: &Front, client: Ipv4Addr, pod: &Target) {
+    fn remember(&self, front: &Front<A>, client: A, pod: &Target<A>) {
         let now = self.ctx.clock.monotonic();
         if let Some(open) = self.fronts.lock().get_mut(front) {
             open.remember(client, pod.clone(), now);
@@ -109,7 +124,7 @@ impl Shared {
     }
 
     /// Whether this pod is still behind a front.
-    fn has(&self, front: &Front, pod: &Target) -> bool {
+    fn has(&self, front: &Front<A>, pod: &Target<A>) -> bool {
         self.fronts.lock().get(front).is_some_and(|open| open.backend.targets.contains(pod))
     }
 }
@@ -117,21 +132,21 @@ impl Shared {
 /// The task that serves a front, until it is gone or all ends.
 type Socket = JoinHandle<Option<()>>;
 
-/// All sockets of a node.
-pub(crate) struct Relay {
-    shared: Arc<Shared>,
-    sockets: BTreeMap<Front, Socket>,
+/// All sockets of a node in one address family.
+pub(crate) struct Relay<A> {
+    shared: Arc<Shared<A>>,
+    sockets: BTreeMap<Front<A>, Socket>,
     /// Fronts that should have one.
-    closed: BTreeSet<Front>,
-    room: Room,
-    services: Cidr,
+    closed: BTreeSet<Front<A>>,
+    room: Room<A>,
+    services: Cidr<A>,
 }
 
-impl Relay {
+impl<A: Family> Relay<A> {
     /// No sockets yet, but a place for those of `services`. This machine speaks to them from `source`.
     pub(crate) async fn new(
-        services: Cidr,
-        source: Option<Ipv4Addr>,
+        services: Cidr<A>,
+        source: Option<A>,
         ctx: &Context,
     ) -> anyhow::Result<Self> {
         let [connections, flows] = [connections_max()?; 2].map(Semaphore::new).map(Arc::new);
@@ -142,12 +157,8 @@ impl Relay {
     }
 
     /// Serves what `model` asks for and nothing else. `nodes` are addresses of nodes, at which each serves for itself.
-    pub(crate) async fn set(
-        &mut self,
-        model: Model,
-        nodes: &BTreeSet<Ipv4Addr>,
-    ) -> anyhow::Result<()> {
-        let own = routes::own_addresses()?;
+    pub(crate) async fn set(&mut self, model: Model<A>, nodes: &BTreeSet<A>) -> anyhow::Result<()> {
+        let own = routes::own_addresses::<A>()?;
         let wanted = served(model, |address| nodes.contains(&address) && !own.contains(&address));
         let (stay, gone): (BTreeMap<_, _>, BTreeMap<_, _>) = std::mem::take(&mut self.sockets)
             .into_iter()
@@ -158,7 +169,7 @@ impl Relay {
             // Its end is all that is wanted of it; the connections that came by it go on.
             drop(socket.await);
         }
-        let fronts: Vec<Front> = wanted.keys().copied().collect();
+        let fronts: Vec<Front<A>> = wanted.keys().copied().collect();
         {
             let mut open = self.shared.fronts.lock();
             open.retain(|front, _| wanted.contains_key(front));
@@ -166,7 +177,7 @@ impl Relay {
                 open.entry(front).or_default().backend = backend;
             }
         }
-        let outside = |front: &Front| match front {
+        let outside = |front: &Front<A>| match front {
             Front::Address(address, ..) if !own.contains(address) => Some(*address),
             _ => None,
         };
@@ -198,33 +209,51 @@ impl Relay {
     }
 
     /// Opens a socket, in the room if its address is none of this machine's.
-    async fn open(&self, front: Front, in_room: bool) -> anyhow::Result<Socket> {
+    async fn open(&self, front: Front<A>, in_room: bool) -> anyhow::Result<Socket> {
         let (address, protocol, port) = match front {
             Front::Address(address, protocol, port) => (address, protocol, port),
-            Front::NodePort(protocol, port) => (Ipv4Addr::UNSPECIFIED, protocol, port),
+            Front::NodePort(protocol, port) => (A::ANY, protocol, port),
         };
         let (shared, ctx) = (self.shared.clone(), &self.shared.ctx);
         let shutdown = ctx.shutdown.clone();
+        let bind = move || bind(SocketAddr::new(address.into(), port), protocol);
+        let socket = if in_room { self.room.run(bind).await? } else { bind() }?;
         if protocol == Protocol::Udp {
-            let bind = move || std::net::UdpSocket::bind((address, port));
-            let socket = if in_room { self.room.run(bind).await? } else { bind() }?;
-            setsockopt(&socket, sockopt::Ipv4PacketInfo, &true).context("ask for destinations")?;
-            socket.set_nonblocking(true)?;
-            let serving = datagrams::serve(shared, front, UdpSocket::from_std(socket)?);
+            let serving = datagrams::serve(shared, front, UdpSocket::from_std(socket.into())?);
             return Ok(ctx.tasks.job(shutdown.run_until_cancelled_owned(serving)));
         }
-        let bind = move || std::net::TcpListener::bind((address, port));
-        let socket = if in_room { self.room.run(bind).await? } else { bind() }?;
-        socket.set_nonblocking(true)?;
-        let serving = accept(shared, front, TcpListener::from_std(socket)?);
+        let serving = accept(shared, front, TcpListener::from_std(socket.into())?);
         Ok(ctx.tasks.job(shutdown.run_until_cancelled_owned(serving)))
     }
 }
 
+/// A socket for one family alone: the other has its own at the same port. One of UDP tells to which address each datagram came.
+fn bind(at: SocketAddr, protocol: Protocol) -> nix::Result<OwnedFd> {
+    let family = if at.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
+    let kind = if protocol == Protocol::Udp { SockType::Datagram } else { SockType::Stream };
+    let new = socket::socket(family, kind, SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK, None)?;
+    if at.is_ipv6() {
+        setsockopt(&new, sockopt::Ipv6V6Only, &true)?;
+    }
+    match kind {
+        SockType::Stream => setsockopt(&new, sockopt::ReuseAddr, &true)?,
+        _ if at.is_ipv4() => setsockopt(&new, sockopt::Ipv4PacketInfo, &true)?,
+        _ => setsockopt(&new, sockopt::Ipv6RecvPacketInfo, &true)?,
+    }
+    socket::bind(new.as_raw_fd(), &SockaddrStorage::from(at))?;
+    if kind == SockType::Stream {
+        socket::listen(&new, Backlog::MAXCONN)?;
+    }
+    Ok(new)
+}
+
 /// The fronts that need a socket, and whose it is: not SCTP, which cannot be copied, nor what others serve at their own
 /// addresses, nor what leads to itself, as the cluster's DNS does on every node.
-fn served(model: Model, others: impl Fn(Ipv4Addr) -> bool) -> BTreeMap<Front, Backend> {
-    let needed = |front: &Front, backend: &Backend| match *front {
+fn served<A: Family>(
+    model: Model<A>,
+    others: impl Fn(A) -> bool,
+) -> BTreeMap<Front<A>, Backend<A>> {
+    let needed = |front: &Front<A>, backend: &Backend<A>| match *front {
         Front::Address(_, Protocol::Sctp, _) | Front::NodePort(Protocol::Sctp, _) => false,
         Front::Address(address, _, port) => {
             !others(address) && !backend.targets.contains(&Target { address, port })
@@ -238,15 +267,15 @@ fn served(model: Model, others: impl Fn(Ipv4Addr) -> bool) -> BTreeMap<Front, Ba
         .collect()
 }
 
-/// As many connections as there may be files for, two for each, and as many flows with one.
+/// As many connections as there may be files for, two for each, and as many flows with one, in both families.
 fn connections_max() -> anyhow::Result<usize> {
     let (most, _) = getrlimit(Resource::RLIMIT_NOFILE).context("ask how many files may be open")?;
     let room =
-        usize::try_from(most.saturating_sub(FILES_LEFT.min(most / 2)) / 3).unwrap_or(usize::MAX);
+        usize::try_from(most.saturating_sub(FILES_LEFT.min(most / 2)) / 6).unwrap_or(usize::MAX);
     Ok(room.clamp(1, CONNECTIONS_MAX))
 }
 
-async fn accept(shared: Arc<Shared>, front: Front, listener: TcpListener) {
+async fn accept<A: Family>(shared: Arc<Shared<A>>, front: Front<A>, listener: TcpListener) {
     loop {
         let client = match listener.accept().await {
             Ok((client, _)) => client,
@@ -268,20 +297,20 @@ async fn accept(shared: Arc<Shared>, front: Front, listener: TcpListener) {
 }
 
 /// Finds a pod for a connection and stays until both sides have said all.
-async fn copy(
-    shared: &Shared,
-    front: Front,
+async fn copy<A: Family>(
+    shared: &Shared<A>,
+    front: Front<A>,
     mut client: TcpStream,
     _place: OwnedSemaphorePermit,
 ) -> std::io::Result<()> {
-    let SocketAddr::V4(peer) = client.peer_addr()? else { return Ok(()) };
-    for target in shared.choose(&front, *peer.ip()).into_iter().take(TRIES_MAX) {
-        let connecting = TcpStream::connect((target.address, target.port));
+    let Some(peer) = A::of(client.peer_addr()?.ip()) else { return Ok(()) };
+    for target in shared.choose(&front, peer).into_iter().take(TRIES_MAX) {
+        let connecting = TcpStream::connect(SocketAddr::new(target.address.into(), target.port));
         let Ok(Ok(mut pod)) = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await else {
             tracing::debug!(?front, ?target, "pod does not take connections");
             continue;
         };
-        shared.remember(&front, *peer.ip(), &target);
+        shared.remember(&front, peer, &target);
         for side in [&client, &pod] {
             side.set_nodelay(true)?;
             setsockopt(side, sockopt::KeepAlive, &true)?;
@@ -302,6 +331,8 @@ async fn copy(
 
 #[cfg(test)]
 mod tests {
+    use std::net::Ipv4Addr;
+
     use super::*;
 
     const CLIENT: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 9);
@@ -310,7 +341,7 @@ mod tests {
         Target { address: Ipv4Addr::new(10, 244, 0, last), port: 8080 }
     }
 
-    fn open(pods: &[u8], affinity_s: Option<u32>) -> Open {
+    fn open(pods: &[u8], affinity_s: Option<u32>) -> Open<Ipv4Addr> {
         let targets = pods.iter().copied().map(pod).collect();
         Open { backend: Backend { targets, affinity_s, ..Backend::default() }, ..Open::default() }
     }

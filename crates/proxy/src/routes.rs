@@ -1,18 +1,20 @@
 //! What the routing table needs so that Services can be reached from this machine.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::Context as _;
 use daemon::Context;
 use futures::TryStreamExt as _;
 use nix::net::if_::if_indextoname;
+use nix::sys::socket::SockaddrStorage;
 use rtnetlink::packet_route::address::AddressAttribute;
 use rtnetlink::packet_route::route::RouteAttribute;
 use rtnetlink::{Handle, RouteMessageBuilder};
 
 use crate::ipvs::HOLDER;
+use crate::model::{Address, Cidr};
 
 /// How long routes may be missing that went with a link or an address.
 pub(crate) const LOOK_PERIOD: Duration = Duration::from_secs(5);
@@ -47,6 +49,11 @@ pub(crate) fn base(address: IpAddr, prefix: u8) -> IpAddr {
     }
 }
 
+/// A range as routes have it.
+pub(crate) fn range_of<A: Address>(range: Cidr<A>) -> Range {
+    (base(range.base.into(), range.prefix), range.prefix)
+}
+
 /// The address at this place of the first of some ranges.
 ///
 /// # Errors
@@ -76,11 +83,19 @@ async fn loopback(handle: &Handle) -> anyhow::Result<u32> {
     link(handle, "lo").await.context("there is no lo")
 }
 
-/// The addresses of this machine, without those that it has for IPVS.
-pub(crate) fn own_addresses() -> anyhow::Result<BTreeSet<Ipv4Addr>> {
+/// The addresses of this machine, without those that it has for IPVS, and those that IPv6 gives each link.
+pub(crate) fn own_addresses<A: Address>() -> anyhow::Result<BTreeSet<A>> {
     let interfaces = nix::ifaddrs::getifaddrs().context("list addresses")?;
     let own = interfaces.filter(|interface| interface.interface_name != HOLDER);
-    Ok(own.filter_map(|i| Some(i.address?.as_sockaddr_in()?.ip())).collect())
+    let own = own.filter_map(|interface| Some(socket_address(&interface.address?)?.ip()));
+    let own = own.filter(|ip| !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local()));
+    Ok(own.filter_map(A::of).collect())
+}
+
+/// An address that the kernel has given, if it is one of IPv4 or IPv6.
+pub(crate) fn socket_address(address: &SockaddrStorage) -> Option<SocketAddr> {
+    let four = address.as_sockaddr_in().map(|four| SocketAddr::V4((*four).into()));
+    four.or_else(|| address.as_sockaddr_in6().map(|six| SocketAddr::V6((*six).into())))
 }
 
 /// Lets packets through from one interface to another: every node is a router for its pods.
@@ -138,12 +153,13 @@ pub(crate) async fn services(
     handle.route().add(route.build()).replace().execute().await.context("route the Services' range")
 }
 
-/// Sets routes of [`services`] again and again: the kernel drops each with the address that it is from.
+/// Sets a route of [`services`] again and again: the kernel drops it with the address that it is from.
 ///
 /// # Errors
 /// When the kernel cannot be asked at all.
 pub(crate) async fn keep_services(
-    ranges: Vec<(Range, Option<IpAddr>)>,
+    range: Range,
+    source: Option<IpAddr>,
     ctx: Context,
 ) -> anyhow::Result<()> {
     let handle = netlink(&ctx)?;
@@ -152,10 +168,8 @@ pub(crate) async fn keep_services(
             () = ctx.shutdown.cancelled() => return Ok(()),
             () = tokio::time::sleep(LOOK_PERIOD) => {}
         }
-        for (range, source) in &ranges {
-            if let Err(error) = services(&handle, *range, *source).await {
-                tracing::debug!(error = format!("{error:#}"), "no route for Services now");
-            }
+        if let Err(error) = services(&handle, range, source).await {
+            tracing::debug!(error = format!("{error:#}"), "no route for Services now");
         }
     }
 }

@@ -1,13 +1,13 @@
 //! The messages of the kernel's IPVS: the family of that name of generic netlink. Numbers are those of `linux/ip_vs.h`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
 
 use anyhow::Context as _;
 
 use super::{Op, Server, Service, Table};
 use crate::model::Target;
 use crate::netlink::{self, NETLINK_GENERIC, attribute, written};
+use crate::nft::Family;
 
 const VERSION: u8 = 1;
 
@@ -34,7 +34,6 @@ const SCHEDULER: u16 = 6;
 const FLAGS: u16 = 7;
 const TIMEOUT: u16 = 8;
 const NETMASK: u16 = 9;
-const IPV4: u16 = 2;
 const PERSISTENT: u32 = 1;
 
 // Attributes of a destination.
@@ -65,11 +64,11 @@ pub(super) fn family() -> anyhow::Result<u16> {
     id.context("this kernel has no IPVS: load the module ip_vs, or set `mode` to \"nftables\"")
 }
 
-/// All that the kernel serves over IPv4.
-pub(super) fn read() -> anyhow::Result<Table> {
+/// All that the kernel serves in one family.
+pub(super) fn read<A: Family>() -> anyhow::Result<Table<A>> {
     let message = netlink::message(family()?, netlink::DUMP, [GET_SERVICE, VERSION, 0, 0], &[]);
     let socket = netlink::ask(NETLINK_GENERIC, &message, 1)?;
-    let mut table: Table =
+    let mut table: Table<A> =
         netlink::list(&socket, service).context("list virtual servers")?.into_iter().collect();
     for (server, service) in &mut table {
         service.pods = pods(server)?.into_iter().map(|(pod, weight, _)| (pod, weight)).collect();
@@ -78,9 +77,9 @@ pub(super) fn read() -> anyhow::Result<Table> {
 }
 
 /// The pods of these servers that have connections.
-pub(super) fn busy<'a>(
-    servers: impl Iterator<Item = &'a Server>,
-) -> anyhow::Result<BTreeSet<(Server, Target)>> {
+pub(super) fn busy<'a, A: Family>(
+    servers: impl Iterator<Item = &'a Server<A>>,
+) -> anyhow::Result<BTreeSet<(Server<A>, Target<A>)>> {
     let mut found = BTreeSet::new();
     for server in servers {
         let busy = pods(server)?.into_iter().filter(|(_, _, connections)| *connections > 0);
@@ -90,7 +89,7 @@ pub(super) fn busy<'a>(
 }
 
 /// The pods of a server, with their weight and number of connections.
-fn pods(server: &Server) -> anyhow::Result<Vec<(Target, u32, u32)>> {
+fn pods<A: Family>(server: &Server<A>) -> anyhow::Result<Vec<(Target<A>, u32, u32)>> {
     let about = written(SERVICE, &name(server));
     let message = netlink::message(family()?, netlink::DUMP, [GET_DEST, VERSION, 0, 0], &about);
     let socket = netlink::ask(NETLINK_GENERIC, &message, 1)?;
@@ -98,12 +97,12 @@ fn pods(server: &Server) -> anyhow::Result<Vec<(Target, u32, u32)>> {
 }
 
 /// Sends the changes, each in a message of its own.
-pub(super) fn apply(ops: &[Op]) -> anyhow::Result<()> {
+pub(super) fn apply<A: Family>(ops: &[Op<A>]) -> anyhow::Result<()> {
     if ops.is_empty() {
         return Ok(());
     }
     let family = family()?;
-    let message = |op: &Op| {
+    let message = |op: &Op<A>| {
         let (command, body) = body(op);
         netlink::message(family, netlink::ACKNOWLEDGE, [command, VERSION, 0, 0], &body)
     };
@@ -112,9 +111,9 @@ pub(super) fn apply(ops: &[Op]) -> anyhow::Result<()> {
     netlink::acknowledged(&socket, ops.len()).context("change virtual servers")
 }
 
-fn body(op: &Op) -> (u8, Vec<u8>) {
+fn body<A: Family>(op: &Op<A>) -> (u8, Vec<u8>) {
     let number = |kind: u16, value: u32| written(kind, &value.to_ne_bytes());
-    let whole = |server: &Server, service: &Service| {
+    let whole = |server: &Server<A>, service: &Service<A>| {
         let persistent = if service.persistence_s > 0 { PERSISTENT } else { 0 };
         // The flags, and which of them are meant.
         let flags = [persistent.to_ne_bytes(), PERSISTENT.to_ne_bytes()].concat();
@@ -123,13 +122,14 @@ fn body(op: &Op) -> (u8, Vec<u8>) {
             written(SCHEDULER, &scheduler),
             written(FLAGS, &flags),
             number(TIMEOUT, service.persistence_s),
-            number(NETMASK, u32::MAX),
+            // Each client by itself: a mask for IPv4, the length of a prefix for IPv6.
+            number(NETMASK, if A::ANY.into().is_ipv4() { u32::MAX } else { 128 }),
         ];
         written(SERVICE, &[name(server), rest.concat()].concat())
     };
-    let target = |server: &Server, pod: &Target, weight: Option<u32>| {
+    let target = |server: &Server<A>, pod: &Target<A>, weight: Option<u32>| {
         let mut parts = vec![
-            written(POD_ADDRESS, &pod.address.octets()),
+            written(POD_ADDRESS, &pod.address.bytes()),
             written(POD_PORT, &pod.port.to_be_bytes()),
         ];
         if let Some(weight) = weight {
@@ -150,11 +150,11 @@ fn body(op: &Op) -> (u8, Vec<u8>) {
 }
 
 /// The attributes by which a server is known.
-fn name(server: &Server) -> Vec<u8> {
+fn name<A: Family>(server: &Server<A>) -> Vec<u8> {
     [
-        written(FAMILY, &IPV4.to_ne_bytes()),
+        written(FAMILY, &(A::PROTOCOL as u16).to_ne_bytes()),
         written(PROTOCOL, &u16::from(server.protocol).to_ne_bytes()),
-        written(ADDRESS, &server.address.octets()),
+        written(ADDRESS, &server.address.bytes()),
         written(PORT, &server.port.to_be_bytes()),
     ]
     .concat()
@@ -164,14 +164,19 @@ fn bytes<const N: usize>(attributes: &[u8], kind: u16) -> Option<[u8; N]> {
     attribute(attributes, kind)?.1.first_chunk().copied()
 }
 
-/// Reads a server; `None` for what we never make, such as IPv6 or marks.
-fn service(message: &[u8]) -> Option<(Server, Service)> {
+/// The kernel has sixteen bytes for an address of either family.
+fn address<A: Family>(attributes: &[u8], kind: u16) -> Option<A> {
+    A::read(attribute(attributes, kind)?.1.get(..size_of::<A>())?)
+}
+
+/// Reads a server; `None` for one of the other family, or of a mark.
+fn service<A: Family>(message: &[u8]) -> Option<(Server<A>, Service<A>)> {
     let (_, all) = attribute(message, SERVICE)?;
-    if u16::from_ne_bytes(bytes(all, FAMILY)?) != IPV4 {
+    if u16::from_ne_bytes(bytes(all, FAMILY)?) != A::PROTOCOL as u16 {
         return None;
     }
     let server = Server {
-        address: Ipv4Addr::from(bytes::<4>(all, ADDRESS)?),
+        address: address(all, ADDRESS)?,
         protocol: u8::try_from(u16::from_ne_bytes(bytes(all, PROTOCOL)?)).ok()?,
         port: u16::from_be_bytes(bytes(all, PORT)?),
     };
@@ -184,10 +189,10 @@ fn service(message: &[u8]) -> Option<(Server, Service)> {
 }
 
 /// Reads a destination, with its weight and number of connections.
-fn pod(message: &[u8]) -> Option<(Target, u32, u32)> {
+fn pod<A: Family>(message: &[u8]) -> Option<(Target<A>, u32, u32)> {
     let (_, all) = attribute(message, DEST)?;
     let number = |kind: u16| Some(u32::from_ne_bytes(bytes(all, kind)?));
-    let address = Ipv4Addr::from(bytes::<4>(all, POD_ADDRESS)?);
+    let address = address(all, POD_ADDRESS)?;
     let port = u16::from_be_bytes(bytes(all, POD_PORT)?);
     let connections = number(ACTIVE)?.saturating_add(number(INACTIVE)?);
     Some((Target { address, port }, number(WEIGHT)?, connections))
@@ -195,6 +200,8 @@ fn pod(message: &[u8]) -> Option<(Target, u32, u32)> {
 
 #[cfg(test)]
 mod tests {
+    use std::net::Ipv4Addr;
+
     use super::*;
 
     #[test]
@@ -206,7 +213,7 @@ mod tests {
             let (_, message) = body(&Op::AddServer(server, made.clone()));
             assert_eq!(service(&message), Some((server, made)));
         }
-        assert_eq!(service(&[]), None);
-        assert_eq!(pod(&[9, 0, 2, 0, 0]), None);
+        assert_eq!(service::<Ipv4Addr>(&[]), None);
+        assert_eq!(pod::<Ipv4Addr>(&[9, 0, 2, 0, 0]), None);
     }
 }

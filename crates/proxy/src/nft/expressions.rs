@@ -190,14 +190,11 @@ pub(super) fn forged() -> [Expr; 4] {
     ]
 }
 
-/// Whether a packet leaves by [`ROOM`].
+/// Whether a packet leaves by an interface whose name begins with [`ROOM`].
 pub(super) fn to_room() -> [Expr; 2] {
     const OUTPUT_INTERFACE: u32 = 7;
-    const NAME_BYTES: usize = 16;
     let load = [(sys::NFTNL_EXPR_META_KEY, OUTPUT_INTERFACE), (sys::NFTNL_EXPR_META_DREG, R0)];
-    let mut name = ROOM.as_bytes().to_vec();
-    name.resize(NAME_BYTES, 0);
-    [expr(c"meta", &load), compare(R0, &name, false)]
+    [expr(c"meta", &load), compare(R0, ROOM.as_bytes(), false)]
 }
 
 pub(super) fn new_destination<A: Family>() -> Expr {
