@@ -415,5 +415,6 @@ async fn removed(seen: &Seen, dir: &str) -> anyhow::Result<()> {
     ensure!(!ironclad(&["get", "nodes"])?.contains("far"), "it has registered again");
     let status = ironclad(&["cluster", "status"])?;
     ensure!(status.contains("leader") && !status.contains(" 3 nodes"), "{status}");
+    ensure!(status.contains(env!("CARGO_PKG_VERSION")), "{status}");
     Ok(())
 }

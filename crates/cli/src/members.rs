@@ -224,6 +224,8 @@ pub(crate) struct State {
     /// `leader`, `follower` or `learner`.
     pub(crate) role: &'static str,
     pub(crate) version: String,
+    /// Alarms, and that it has no leader.
+    pub(crate) errors: Vec<String>,
 }
 
 /// All members; none where the store is not open to others.
@@ -238,19 +240,25 @@ pub(crate) async fn all(layout: &Layout) -> anyhow::Result<Vec<Member>> {
         let address = member.peer_ur_ls.first().map(|url| host(url).to_owned()).unwrap_or_default();
         let asked = async {
             let mut member = MaintenanceClient::new(channel(layout, &address)?);
-            anyhow::Ok(member.status(StatusRequest {}).await?.into_inner())
+            anyhow::Ok(member.status(StatusRequest {}).await?.into_parts())
         };
         let state = match tokio::time::timeout(STATUS_TIMEOUT, asked).await {
-            Ok(Ok(status)) => {
+            Ok(Ok((headers, status, _))) => {
                 let leads = status.leader == member.id;
                 let role = match (status.is_learner, leads) {
                     (true, _) => "learner",
                     (_, true) => "leader",
                     _ => "follower",
                 };
-                Ok(State { role, version: status.version })
+                let release =
+                    headers.get(store::RELEASE_HEADER).and_then(|text| text.to_str().ok());
+                Ok(State {
+                    role,
+                    version: release.unwrap_or("?").to_owned(),
+                    errors: status.errors,
+                })
             }
-            Ok(Err(error)) => Err(format!("{error:#}")),
+            Ok(Err(error)) => Err(error.root_cause().to_string()),
             Err(_) => Err("does not answer".to_owned()),
         };
         members.push(Member { address, state });

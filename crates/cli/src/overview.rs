@@ -80,7 +80,10 @@ fn row(member: &Member, leaders: &[(&str, String)]) -> Vec<String> {
     let led = leaders.iter().filter(|(_, holder)| *holder == member.address);
     let led: Vec<&str> = led.map(|(part, _)| *part).collect();
     let (store, version, health) = match &member.state {
-        Ok(state) => (state.role, state.version.clone(), "ok".to_owned()),
+        Ok(state) if state.errors.is_empty() => {
+            (state.role, state.version.clone(), "ok".to_owned())
+        }
+        Ok(state) => (state.role, state.version.clone(), state.errors.join(", ")),
         Err(error) => ("?", "?".to_owned(), error.clone()),
     };
     vec![member.address.clone(), store.to_owned(), led.join(", "), version, health]

@@ -38,6 +38,10 @@ pub mod watch;
 pub use config::Config;
 pub use open::{Store, open};
 
+/// The header in which the answer to `Status` has the release of Ironclad. Its field `version` is that of the protocol, by which
+/// clients choose features.
+pub const RELEASE_HEADER: &str = "ironclad-release";
+
 /// Runs a member until shutdown.
 ///
 /// # Errors

@@ -81,7 +81,7 @@ impl Maintenance for Services {
             .map(|(member, alarm)| format!("memberID:{member} alarm:{} ", alarm.as_str_name()));
         let leader = engine.leader.load(Ordering::Relaxed);
         let unled = (leader == 0).then(|| no_leader().message().to_owned());
-        Ok(Response::new(StatusResponse {
+        let mut answer = Response::new(StatusResponse {
             header: Some(engine.header(applied.mvcc.revision())),
             version: VERSION.to_owned(),
             db_size: size(engine.state.bytes().max(in_use)),
@@ -95,7 +95,10 @@ impl Maintenance for Services {
             storage_version: VERSION.to_owned(),
             db_size_quota: size(engine.quota_bytes),
             downgrade_info: Some(DowngradeInfo::default()),
-        }))
+        });
+        let release = tonic::metadata::MetadataValue::from_static(env!("CARGO_PKG_VERSION"));
+        answer.metadata_mut().insert(crate::RELEASE_HEADER, release);
+        Ok(answer)
     }
 
     async fn defragment(
