@@ -191,6 +191,9 @@ async fn survives() -> anyhow::Result<()> {
     client.get::<ConfigMap>("default", "before").await.context("what was acknowledged is lost")?;
     runs_a_pod(&client, "worker").await.context("a node that has joined by the lost machine")?;
 
+    let status = machine::output(&own, &["cluster", "status", "--data-dir", &dir])?;
+    ensure!(status.contains("leader"), "commands on the lost machine ask the others: {status}");
+
     // It comes back, and hears what it has missed.
     cluster.up()?;
     let back = cluster.client()?;

@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use tokio::sync::watch;
 
 use crate::layout::Layout;
-use crate::target::channel;
+use crate::target::own_channel;
 
 /// How often the screen is drawn while parts start, and afterwards.
 const DRAW_STARTING: Duration = Duration::from_millis(100);
@@ -197,7 +197,7 @@ impl From<&Pod> for PodLine {
 
 fn follow(layout: &Layout, ctx: &Context) -> Option<Cache> {
     // The kubeconfig is written just after the server listens: then it is tried again.
-    let client = Client::new(channel(layout).ok()?, "ironclad");
+    let client = Client::new(own_channel(layout).ok()?, "ironclad");
     let pods = Select::<Pod>::all().project(&["status.phase", "status.containerStatuses"]);
     let nodes = Select::<Node>::all().project(&["status.conditions"]);
     Some(Cache::builder(client).kind(nodes).kind(pods).start(ctx))

@@ -22,6 +22,7 @@ use crate::layout::Layout;
 use crate::members;
 use crate::node::{self, Hub, Inside, Node};
 use crate::process::supervise;
+use crate::servers;
 use crate::up::Args;
 
 /// The clock may be set, or the machine sleep: a long wait looks at it so often.
@@ -79,6 +80,9 @@ pub(crate) async fn run(
     let (pods, services, pools) = (&args.pod_cidr, &args.service_cidr, &args.load_balancer_pools);
     let told = announcement(&outside, pki.ca(), pods, services, pools)?;
     ctx.tasks.job(announce(told, server.channel(admin_user()), ctx.clone()));
+    if open.is_some() {
+        remember_servers(&server, layout.clone(), &ctx);
+    }
     if want_node {
         let containerd = args.containerd_address.as_deref().map(path_text);
         let own = Node {
@@ -98,6 +102,15 @@ pub(crate) async fn run(
     ctx.health.started();
     tracing::info!(url, kubeconfig = %layout.kubeconfig().display(), "cluster started");
     until_due(&pki, &ctx).await
+}
+
+/// Lets commands on this machine know the other API servers.
+fn remember_servers(server: &Server, layout: Layout, ctx: &Context) {
+    let remember = move |urls: Vec<String>| {
+        servers::remember(&layout, &urls);
+        Ok(())
+    };
+    ctx.tasks.part("servers", servers::follow(server.channel(admin_user()), ctx.clone(), remember));
 }
 
 /// Waits for shutdown. Fails when a certificate is due first, so that the process begins anew; pods go on meanwhile.

@@ -5,11 +5,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
-use client::{Cache, Client, Select};
+use client::Client;
 use daemon::Context;
 use daemon::tls::ClientTls;
 use k8s_openapi::api::core::v1::{ConfigMap, Node as NodeObject, Secret};
-use k8s_openapi::api::discovery::v1::EndpointSlice;
 use tokio_util::sync::CancellationToken;
 
 use crate::board::{Board, NodeLine};
@@ -18,7 +17,7 @@ use crate::layout::Layout;
 use crate::member::{Member, Place};
 use crate::node::{self, Hub, Node, PROXY};
 use crate::token::{KEYS_NAMESPACE, KEYS_PREFIX, Keys};
-use crate::{address, cluster, members, process, status, up};
+use crate::{address, cluster, members, process, servers, status, up};
 
 /// Where API servers listen.
 pub(crate) const API_PORT: u16 = 6443;
@@ -218,28 +217,16 @@ async fn run(
 
 /// Keeps the list of API servers as the cluster has it, also for the next start.
 async fn follow_servers(member: Arc<Member>, layout: Layout, ctx: Context) -> anyhow::Result<()> {
-    let client = Client::new(member.channel(PROXY.file)?, "ironclad-join");
-    let only = Select::all().namespace("default").fields("metadata.name=kubernetes");
-    let cache = Cache::builder(client).kind::<EndpointSlice>(only).start(&ctx);
-    let mut changes = cache.changes();
     let mut place = member.place.clone();
-    loop {
-        tokio::select! {
-            () = ctx.shutdown.cancelled() => return Ok(()),
-            changed = changes.changed() => changed?,
+    let keep = |urls: Vec<String>| {
+        if urls == place.servers {
+            return Ok(());
         }
-        let Some(slice) = cache.get::<EndpointSlice>("default", "kubernetes") else { continue };
-        let port = slice.ports.iter().flatten().find_map(|port| port.port);
-        let port = port.unwrap_or(i32::from(API_PORT));
-        let addresses = slice.endpoints.iter().flatten().flat_map(|e| e.addresses.iter());
-        let servers: Vec<String> =
-            addresses.map(|ip| format!("https://{}:{port}", address::in_url(ip))).collect();
-        if !servers.is_empty() && servers != place.servers {
-            member.servers.set(servers.clone());
-            place.servers = servers;
-            place.write(&layout)?;
-        }
-    }
+        member.servers.set(urls.clone());
+        place.servers = urls;
+        place.write(&layout)
+    };
+    servers::follow(member.channel(PROXY.file)?, ctx, keep).await
 }
 
 /// The address from which this machine speaks to the cluster, by which other nodes reach it.

@@ -69,6 +69,11 @@ impl Layout {
         self.0.join("admin.kubeconfig")
     }
 
+    /// The URLs of all API servers, one a line.
+    pub(crate) fn servers(&self) -> PathBuf {
+        self.0.join("servers")
+    }
+
     /// The ranges of addresses that the cluster was last started with.
     pub(crate) fn ranges(&self) -> PathBuf {
         self.0.join("ranges.json")

@@ -37,6 +37,7 @@ mod nodes;
 mod overview;
 mod process;
 mod rollout;
+mod servers;
 mod simulate;
 mod status;
 mod table;

@@ -20,8 +20,8 @@ use wire::etcdserverpb::{
     MemberUpdateRequest, StatusRequest,
 };
 
-use crate::address;
 use crate::layout::Layout;
+use crate::{address, servers};
 
 const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
@@ -37,6 +37,10 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 const CERTIFICATE: &str = "member";
 /// Where its address is written down, for commands.
 const OWN_ADDRESS: &str = "address";
+
+fn client_url(address: &str) -> String {
+    format!("https://{}:{CLIENT_PORT}", address::in_url(address))
+}
 
 fn peer_url(address: IpAddr) -> String {
     format!("https://{}", SocketAddr::new(address, PEER_PORT))
@@ -99,8 +103,7 @@ fn channel(layout: &Layout, address: &str) -> anyhow::Result<Channel> {
     };
     let identity = (read(&format!("{CERTIFICATE}.crt"))?, read(&format!("{CERTIFICATE}.key"))?);
     let tls = ClientTls { ca: read("ca.crt")?, identity: Some(identity), server_name: None };
-    let url = format!("https://{}:{CLIENT_PORT}", address::in_url(address));
-    daemon::channel::connect(&url, Some(&tls))
+    daemon::channel::connect(&client_url(address), Some(&tls))
 }
 
 /// Makes the store on this machine, with the address `own`, known to the one at `first` as a member that is to come. Returns
@@ -234,7 +237,7 @@ pub(crate) async fn all(layout: &Layout) -> anyhow::Result<Vec<Member>> {
         return Ok(Vec::new());
     }
     let list = MemberListRequest { linearizable: false };
-    let known = members_at(layout, &itself(layout)?)?.member_list(list).await;
+    let known = members_at(layout, &nearest(layout)?)?.member_list(list).await;
     let mut members = Vec::new();
     for member in known.context("ask for the members")?.into_inner().members {
         let address = member.peer_ur_ls.first().map(|url| host(url).to_owned()).unwrap_or_default();
@@ -267,10 +270,14 @@ pub(crate) async fn all(layout: &Layout) -> anyhow::Result<Vec<Member>> {
     Ok(members)
 }
 
-/// The address of the member on this machine.
-fn itself(layout: &Layout) -> anyhow::Result<String> {
+/// The address of the member on this machine, or of another if that is away.
+fn nearest(layout: &Layout) -> anyhow::Result<String> {
     let path = layout.store_pki().join(OWN_ADDRESS);
-    std::fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))
+    let own = std::fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))?;
+    let mut urls = vec![client_url(&own)];
+    urls.extend(servers::known(layout).iter().map(|url| client_url(host(url))));
+    servers::reachable_first(&mut urls);
+    Ok(host(&urls[0]).to_owned())
 }
 
 /// The host of `https://host:port`.
@@ -284,8 +291,7 @@ pub(crate) async fn remove(layout: &Layout, address: IpAddr) -> anyhow::Result<b
     if !layout.store_pki().join("ca.crt").exists() {
         return Ok(false);
     }
-    // This machine's own member knows the others.
-    let mut members = members_at(layout, &itself(layout)?)?;
+    let mut members = members_at(layout, &nearest(layout)?)?;
     let list = MemberListRequest { linearizable: true };
     let all = members.member_list(list).await.context("ask for the members")?.into_inner().members;
     let url = peer_url(address);

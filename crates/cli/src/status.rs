@@ -13,7 +13,7 @@ use wire::apiserver::node_client::NodeClient;
 use crate::board::{NodeLine, PodLine, nodes_line, pods_line, restarts_line};
 use crate::kubeconfig;
 use crate::layout::Layout;
-use crate::target::channel;
+use crate::target::own_channel;
 
 /// Arguments of `status`.
 #[derive(Debug, clap::Args)]
@@ -36,7 +36,7 @@ pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
-        let client = Client::new(channel(&layout)?, "ironclad");
+        let client = Client::new(own_channel(&layout)?, "ironclad");
         let (server, _) = kubeconfig::read(&layout.kubeconfig())?;
         let (nodes, _) = client.list::<Node>(&Scope::default()).await?;
         let (pods, _) = client.list::<Pod>(&Scope::default()).await?;
@@ -76,7 +76,7 @@ pub(crate) async fn wait(layout: &Layout, node: Option<&str>) -> anyhow::Result<
 
 /// What the cluster still lacks.
 async fn probe(layout: &Layout, wanted: Option<&str>) -> anyhow::Result<Option<&'static str>> {
-    let channel = channel(layout)?;
+    let channel = own_channel(layout)?;
     let client = Client::new(channel.clone(), "ironclad");
     let (nodes, _) = client.list::<Node>(&Scope::default()).await?;
     let Some(wanted) = wanted else { return Ok(None) };

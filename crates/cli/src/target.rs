@@ -12,9 +12,9 @@ use wire::apiserver::ResourceKind;
 use wire::apiserver::node_client::NodeClient;
 use wire::apiserver::placement_client::PlacementClient;
 
-use crate::kubeconfig;
 use crate::layout::Layout;
 use crate::member::Member;
+use crate::{kubeconfig, servers};
 
 /// The largest message of a stream.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
@@ -50,8 +50,17 @@ pub(crate) fn block<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow:
     result
 }
 
-/// A way to the API of a data directory's cluster.
+/// A way to the API of a data directory's cluster: to this machine's server, or to another if that is away.
 pub(crate) fn channel(layout: &Layout) -> anyhow::Result<Channel> {
+    connect(layout, servers::known(layout))
+}
+
+/// The same to this machine's server alone, to see how it is.
+pub(crate) fn own_channel(layout: &Layout) -> anyhow::Result<Channel> {
+    connect(layout, Vec::new())
+}
+
+fn connect(layout: &Layout, mut urls: Vec<String>) -> anyhow::Result<Channel> {
     daemon::tls::install_provider();
     if !layout.kubeconfig().exists() {
         let dir = layout.dir().display();
@@ -66,7 +75,12 @@ pub(crate) fn channel(layout: &Layout) -> anyhow::Result<Channel> {
         });
     }
     let (server, tls) = kubeconfig::read(&layout.kubeconfig())?;
-    daemon::channel::connect(&server, Some(&tls))
+    if urls.len() < 2 {
+        return daemon::channel::connect(&server, Some(&tls));
+    }
+    urls.insert(0, server);
+    servers::reachable_first(&mut urls);
+    daemon::channel::connect(&urls.join(","), Some(&tls))
 }
 
 /// The form in which the client names a kind.
