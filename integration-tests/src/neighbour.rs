@@ -23,7 +23,8 @@ pub struct Neighbour {
 }
 
 /// A program that dies with the thread that starts it, which must be one that stays.
-pub(crate) fn bound(program: &str) -> Command {
+#[must_use]
+pub fn bound(program: &str) -> Command {
     let mut command = Command::new("setpriv");
     command.args(["--pdeathsig", "KILL", program]);
     command.stdin(Stdio::null()).stdout(Stdio::null());

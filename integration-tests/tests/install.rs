@@ -11,6 +11,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use integration_tests::apart::{DAEMONS, project};
+use integration_tests::members::soon;
+use integration_tests::neighbour::bound;
 use integration_tests::{machine, program, vm};
 use libtest_mimic::Trial;
 
@@ -143,6 +145,8 @@ fn image() -> anyhow::Result<()> {
         ensure!(wanted.is_symlink(), "{unit} is not enabled");
     }
 
+    open_to_others(&place)?;
+
     let certificate = root.path().join("etc/ironclad/pki/apiserver.crt");
     std::fs::remove_file(&certificate)?;
     ironclad(&[&["install", "--certificates"], &into[..]].concat())?;
@@ -181,6 +185,34 @@ fn image() -> anyhow::Result<()> {
     let left = files(root.path())?;
     ensure!(left.is_empty(), "left: {left:?}");
     Ok(())
+}
+
+/// Store and API server, with the settings and the environment of an image, are a control plane that others can join.
+fn open_to_others(root: &str) -> anyhow::Result<()> {
+    machine::uplink(ADDRESS, "192.0.2.1")?;
+    let (etc, data) = (format!("{root}/etc/ironclad"), format!("{root}/var/lib/ironclad"));
+    let moved = |file: &str| {
+        let text = std::fs::read_to_string(format!("{etc}/{file}"))?;
+        anyhow::Ok(text.replace("/etc/ironclad", &etc).replace("/var/lib/ironclad", &data))
+    };
+    let (environment, mut running) = (moved("environment")?, Vec::new());
+    for daemon in ["store", "apiserver"] {
+        let settings = format!("{data}/{daemon}.toml");
+        std::fs::write(&settings, moved(&format!("{daemon}.toml"))?)?;
+        let mut command = bound(&program(&format!("ironclad-{daemon}"))?.display().to_string());
+        command.envs(environment.lines().filter_map(|line| line.split_once('=')));
+        running.push(command.args(["--config", &settings]).spawn()?);
+    }
+    let seen = machine::block_on(soon("its keys can be shared", async || {
+        let status = ironclad(&["cluster", "status", "--data-dir", &data])?;
+        ensure!(status.contains(ADDRESS) && status.contains("leader"), "{status}");
+        ironclad(&["token", "create", "--control-plane", "--quiet", "--data-dir", &data]).map(drop)
+    }));
+    for mut daemon in running {
+        daemon.kill()?;
+        daemon.wait()?;
+    }
+    seen
 }
 
 /// Debian as `deploy/packages.sh` has fetched it, with the services and what looks at them.

@@ -245,14 +245,15 @@ async fn store(
         },
     };
     let store = ::store::open(&config, ctx).await.context("open the store")?;
+    let channel = daemon::channel::in_memory(store.routes(), ());
     if let Some(own) = open {
         ::store::serve(&store, &config.client, ctx).await.context("open the store to others")?;
         if initial.is_some() {
-            members::promote(&store, layout, own, ctx).await?;
+            members::promote(channel.clone(), layout, own, ctx).await?;
         }
-        ctx.tasks.job(members::settle(store.clone(), own, ctx.clone()));
+        ctx.tasks.job(members::settle(channel.clone(), own, ctx.clone()));
     }
-    Ok(daemon::channel::in_memory(store.routes(), ()))
+    Ok(channel)
 }
 
 /// Scheduler and controllers, each its own user, each started again if it ends.

@@ -3,19 +3,19 @@
 //! What belongs to a service is a table of files. Installing again brings up to date what has changed, one service after the
 //! other, and goes on only when that one is ready: this is how a machine is upgraded.
 
+mod control_plane;
 mod place;
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
-use daemon::Context;
-use tokio_util::sync::CancellationToken;
 
-use crate::join::{API_PORT, Invitation};
+use crate::join::Invitation;
 use crate::layout::Layout;
+use crate::member::Member;
 use crate::node::{self, IMAGES};
-use crate::{address, cluster, join, kubeconfig, status, target};
+use crate::{address, join, status, target};
 
 const PROGRAMS: &str = "/usr/bin";
 const SETTINGS: &str = "/etc/ironclad";
@@ -35,9 +35,7 @@ const IMAGE_PROGRAMS: [&str; 2] = ["ironclad-pause", "ironclad-demo"];
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Without --server it makes a new cluster, each of whose daemons is a service. With what \
-`ironclad token create` prints, this machine joins one, as the service `ironclad`.
-
-For a control plane of several machines the first one takes --one-process, and the others join it.
+`ironclad token create` prints, this machine joins one: its control plane likewise, a worker as the one service `ironclad`.
 
 Run it again, from a newer build, to upgrade: pods run on."
 )]
@@ -47,9 +45,8 @@ pub(crate) struct Args {
     only: Vec<String>,
     #[command(flatten)]
     invitation: Invitation,
-    /// One service, `ironclad`, for all daemons of a new cluster, or of one that `ironclad up` has made here: other machines can
-    /// join its control plane
-    #[arg(long, conflicts_with_all = ["server", "address", "only"])]
+    /// One service, `ironclad`, for all daemons, also those of a cluster that `ironclad up` has made here
+    #[arg(long, conflicts_with_all = ["address", "only"])]
     one_process: bool,
     /// Only renew the certificates that are due, and restart the daemons that run with them: a timer does it daily
     #[arg(long, conflicts_with_all = ["server", "address", "only", "one_process"])]
@@ -131,7 +128,7 @@ const DROP_INS: [(&str, &str); 5] = [
     drop_in!("ironclad-.service.d/sandbox.conf"),
     drop_in!("ironclad-node-agent.service.d/sandbox.conf"),
 ];
-/// A machine that has joined runs all it has to in one process.
+/// The unit of a machine that runs all it has to in one process.
 const JOINED: &str = include_str!("../../../deploy/systemd/ironclad.service");
 const JOIN: &str = "ExecStart=/usr/bin/ironclad join";
 const UP: &str = "ExecStart=/usr/bin/ironclad up";
@@ -236,8 +233,27 @@ pub(crate) fn install(args: &Args) -> anyhow::Result<()> {
     let place = &args.place;
     place.check()?;
     let layout = place.layout();
-    if args.invitation.server.is_some() || layout.member().exists() {
-        ensure!(args.only.is_empty(), "a machine that has joined runs its daemons in one process");
+    daemon::tls::install_provider();
+    let has_units = match Member::open(&layout)? {
+        Some(member) => {
+            member.place.initial_cluster.is_some()
+                && layout.installed_pki().is_some()
+                && !place.at(&unit("ironclad")).exists()
+        }
+        None if args.invitation.control_plane => {
+            ensure!(
+                place.root.is_none(),
+                "a machine joins the control plane by its address: not as an image"
+            );
+            if !args.one_process && !place.dry_run {
+                control_plane::enroll(args, &layout)?;
+            }
+            !args.one_process
+        }
+        None => args.invitation.server.is_none(),
+    };
+    if !has_units {
+        ensure!(args.only.is_empty(), "all daemons are one service here");
         return joined(args, &layout);
     }
     // A machine that had joined another cluster may have left its unit.
@@ -252,7 +268,7 @@ pub(crate) fn install(args: &Args) -> anyhow::Result<()> {
         let cluster = place.networks()?;
         return chosen.into_iter().try_for_each(|daemon| place.renew(daemon, &cluster, false));
     }
-    if layout.pki().exists() {
+    if layout.pki().exists() && layout.installed_pki().is_none() {
         bail!(
             "a cluster of `ironclad up` is in {}: --one-process makes a service of it, `ironclad down --purge` removes it",
             layout.dir().display()
@@ -269,6 +285,7 @@ fn apart(args: &Args, layout: &Layout) -> anyhow::Result<()> {
     let known =
         |key: &str| before.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('='));
     let node = args.invitation.node_name.clone().or(known(NODE_NAME).map(str::to_owned));
+    let node = node.or(Member::open(layout)?.map(|member| member.place.node));
     let node = node.unwrap_or_else(address::node_name);
     let mut own = args.address.clone();
     if own.is_empty() {
@@ -280,37 +297,48 @@ fn apart(args: &Args, layout: &Layout) -> anyhow::Result<()> {
         own = address::own(&cluster.service_cidr);
     }
     let first = *own.first().context("the machine's address is not known: --address")?;
+    // A store that has settings from before, or by hand, stays what they make it.
+    let open = known(control_plane::PEER_LISTEN).is_some()
+        || layout.member().exists()
+        || !place.at(&DAEMONS[0].settings_file()).exists();
+    let mut more = Vec::new();
+    if open && !place.dry_run {
+        std::fs::create_dir_all(place.at(SETTINGS).join("pki"))
+            .context("create the directory of certificates")?;
+        more = control_plane::variables(layout, first)?;
+    }
     if args.certificates {
         let renewed = place.certificates(&node, &own, &cluster, false)?;
-        return place.in_turn(renewed, |daemon, owed| match owed && place.root.is_none() {
+        place.in_turn(renewed, |daemon, owed| match owed && place.root.is_none() {
             true => place.systemctl(&["try-restart", &daemon.service()]),
             false => Ok(()),
-        });
+        })?;
+        if place.is_live() {
+            target::block(control_plane::remember_servers(layout))?;
+        }
+        return Ok(());
     }
     place.put_all(&shared()?)?;
     let mut changed = false;
     for (name, text) in DROP_INS {
         changed |= place.put(&File::text(format!("{UNITS}/{name}"), text))?;
     }
-    let moved =
-        place.put(&File::text(ENVIRONMENT.to_owned(), &environment(&before, &node, &own)))?;
+    let moved = place
+        .put(&File::text(ENVIRONMENT.to_owned(), &environment(&before, &node, &own, &more)))?;
     changed |= place.certificates(&node, &own, &cluster, moved)?;
-    place.in_turn(changed || moved, |daemon, owed| place.renew(daemon, &cluster, owed))?;
+    place.in_turn(changed || moved, |daemon, owed| {
+        place.renew(daemon, &cluster, owed)?;
+        if daemon.name == "store" && open && place.is_live() {
+            target::block(control_plane::admit(layout, first))?;
+        }
+        Ok(())
+    })?;
     place.start(TIMER, false)?;
-    if place.root.is_some() || place.dry_run {
+    if !place.is_live() {
         return Ok(());
     }
-    target::block(async {
-        status::wait(layout, Some(&node)).await?;
-        let (_, tls) = kubeconfig::read(&layout.kubeconfig())?;
-        let server = format!("https://{}", SocketAddr::new(first, API_PORT));
-        let (pods, services) = (&cluster.pod_cidr, &cluster.service_cidr);
-        // The pools of balancers are for machines that join the control plane, and none joins this one.
-        let told = cluster::announcement(&server, &tls.ca, pods, services, &[])?;
-        let ctx = Context::new(CancellationToken::new());
-        cluster::announce(told, target::channel(layout)?, ctx).await;
-        anyhow::Ok(())
-    })?;
+    target::block(status::wait(layout, Some(&node)))?;
+    target::block(control_plane::announce(place, first))?;
     say!("The cluster is ready. Try:\n  export KUBECONFIG={}", layout.kubeconfig().display());
     say!("  kubectl get nodes");
     Ok(())
@@ -360,7 +388,7 @@ fn in_one(args: &Args, layout: &Layout, before: Option<&str>) -> anyhow::Result<
     ensure!(known.is_none() || words.is_empty(), "the cluster keeps what it began with");
     let start = known.map_or_else(|| format!("{UP}{words}"), str::to_owned);
     place.start_one(&JOINED.replace(JOIN, &start))?;
-    if place.root.is_some() || place.dry_run {
+    if !place.is_live() {
         return Ok(());
     }
     let node = args.invitation.node_name.as_deref().unwrap_or_default();
@@ -373,17 +401,13 @@ fn in_one(args: &Args, layout: &Layout, before: Option<&str>) -> anyhow::Result<
 fn joined(args: &Args, layout: &Layout) -> anyhow::Result<()> {
     let place = &args.place;
     if !layout.member().exists() && !place.dry_run {
-        if place.root.is_some() && args.invitation.control_plane {
-            bail!("a machine joins the control plane by its address: not as an image");
-        }
-        daemon::tls::install_provider();
         join::enroll(&args.invitation, layout)?;
     }
     place.start_one(JOINED)
 }
 
-/// The variables of all services: what somebody has written `before`, and who this machine is.
-fn environment(before: &str, node: &str, own: &[IpAddr]) -> String {
+/// The variables of all services: what somebody has written `before`, who this machine is, and `more`.
+fn environment(before: &str, node: &str, own: &[IpAddr], more: &[(String, String)]) -> String {
     let first = own.first().map(ToString::to_string).unwrap_or_default();
     let own = node::list(own);
     let ours = [
@@ -393,6 +417,8 @@ fn environment(before: &str, node: &str, own: &[IpAddr]) -> String {
         ("IRONCLAD_PROXY__NODE_IP", &own),
         ("IRONCLAD_APISERVER__ADVERTISE", &first),
     ];
+    let more = more.iter().map(|(key, value)| (key.as_str(), value.as_str()));
+    let ours: Vec<_> = more.chain(ours).collect();
     let other = |line: &&str| !ours.iter().any(|(key, _)| line.split('=').next() == Some(key));
     let kept = before.lines().filter(other).map(str::to_owned);
     let lines = kept.chain(ours.iter().map(|(key, value)| format!("{key}={value}")));
@@ -475,10 +501,10 @@ mod tests {
     #[test]
     fn a_machine_that_moves_keeps_what_somebody_has_set() {
         let (here, there) = ([[192, 0, 2, 1].into()], [[192, 0, 2, 9].into()]);
-        let first = environment("", "a", &here);
-        assert_eq!(environment(&first, "a", &here), first);
+        let first = environment("", "a", &here, &[]);
+        assert_eq!(environment(&first, "a", &here, &[]), first);
         let more = format!("{first}IRONCLAD_DNS__LOG__FILTER=debug\n");
-        let moved = environment(&more, "a", &there);
+        let moved = environment(&more, "a", &there, &[]);
         assert!(moved.starts_with("IRONCLAD_DNS__LOG__FILTER=debug\n"), "{moved}");
         assert!(moved.contains("ADVERTISE=192.0.2.9\n") && !moved.contains("192.0.2.1"), "{moved}");
         assert_eq!(moved.lines().count(), 6);

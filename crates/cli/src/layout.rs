@@ -29,7 +29,14 @@ impl Layout {
 
     /// Certificates and keys.
     pub(crate) fn pki(&self) -> PathBuf {
-        self.0.join("pki")
+        self.installed_pki().unwrap_or_else(|| self.0.join("pki"))
+    }
+
+    /// Where each daemon is a service, they are beside the settings, of this machine or of an image.
+    pub(crate) fn installed_pki(&self) -> Option<PathBuf> {
+        let root = self.0.ancestors().nth(3).filter(|_| self.0.ends_with("var/lib/ironclad"))?;
+        Some(root.join("etc/ironclad/pki"))
+            .filter(|dir| dir.exists() && !self.0.join("pki").exists())
     }
 
     /// The store's log and state.

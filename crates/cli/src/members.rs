@@ -11,7 +11,6 @@ use auth::cluster::{Cluster, write_file};
 use auth::pki::Subject;
 use daemon::tls::{ClientTls, TlsFiles};
 use daemon::{Backoff, Channel, Context};
-use store::Store;
 use tonic::Code;
 use wire::etcdserverpb::cluster_client::ClusterClient;
 use wire::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -96,7 +95,8 @@ fn members_at(layout: &Layout, address: &str) -> anyhow::Result<ClusterClient<Ch
     Ok(ClusterClient::new(channel(layout, address)?))
 }
 
-fn channel(layout: &Layout, address: &str) -> anyhow::Result<Channel> {
+/// A way to the store at an address, as a member.
+pub(crate) fn channel(layout: &Layout, address: &str) -> anyhow::Result<Channel> {
     let read = |name: &str| {
         let path = layout.store_pki().join(name);
         std::fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))
@@ -159,12 +159,12 @@ async fn add(
 
 /// Waits until the member on this machine counts: it begins as one that only learns.
 pub(crate) async fn promote(
-    store: &Store,
+    store: Channel,
     layout: &Layout,
     own: IpAddr,
     ctx: &Context,
 ) -> anyhow::Result<()> {
-    let mut itself = ClusterClient::new(daemon::channel::in_memory(store.routes(), ()));
+    let mut itself = ClusterClient::new(store);
     let began = ctx.clock.monotonic();
     let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MOST);
     let url = peer_url(own);
@@ -306,8 +306,8 @@ pub(crate) async fn remove(layout: &Layout, address: IpAddr) -> anyhow::Result<b
 }
 
 /// Tells the store where this machine's member is, where that has changed: a store that was alone had no address.
-pub(crate) async fn settle(store: Store, own: IpAddr, ctx: Context) {
-    let mut members = ClusterClient::new(daemon::channel::in_memory(store.routes(), ()));
+pub(crate) async fn settle(store: Channel, own: IpAddr, ctx: Context) {
+    let mut members = ClusterClient::new(store);
     let url = peer_url(own);
     let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MOST);
     while !ctx.shutdown.is_cancelled() {

@@ -11,12 +11,13 @@ use auth::pki::Subject;
 use super::{DAEMONS, DATA, Daemon, File, OWED, Place, SETTINGS, Source, shared, unit};
 use crate::join::API_PORT;
 use crate::layout::Layout;
+use crate::member::Member;
 use crate::{kubeconfig, member, node};
 
 impl Place {
     /// Refuses a machine on which it could not run.
     pub(super) fn check(&self) -> anyhow::Result<()> {
-        if self.root.is_some() || self.dry_run {
+        if !self.is_live() {
             return Ok(());
         }
         ensure!(nix::unistd::geteuid().is_root(), "services are root's: run it as root");
@@ -34,6 +35,11 @@ impl Place {
         Ok(())
     }
 
+    /// Whether services are really started.
+    pub(super) fn is_live(&self) -> bool {
+        self.root.is_none() && !self.dry_run
+    }
+
     pub(super) fn at(&self, path: &str) -> PathBuf {
         let root = self.root.as_deref().unwrap_or(Path::new("/"));
         root.join(path.trim_start_matches('/'))
@@ -43,11 +49,18 @@ impl Place {
         Layout::new(Some(&self.at(DATA)))
     }
 
-    /// The cluster's networks, which somebody may have changed.
+    /// The cluster's networks: those that this machine was told when it joined, or those of its settings.
     pub(super) fn networks(&self) -> anyhow::Result<proxy::Config> {
-        let file = Some(self.at(&format!("{SETTINGS}/proxy.toml"))).filter(|file| file.exists());
-        let args = daemon::config::Args { file, ..daemon::config::Args::default() };
-        Ok(daemon::config::load("proxy", &args)?.daemon)
+        let mut networks: proxy::Config = self.settings("proxy")?;
+        if let Some(Member { place, .. }) = Member::open(&self.layout())? {
+            (networks.pod_cidr, networks.service_cidr) = (place.pod_cidr, place.service_cidr);
+        }
+        Ok(networks)
+    }
+
+    /// The settings of a daemon, which somebody may have changed.
+    pub(super) fn settings<C: daemon::Config>(&self, name: &str) -> anyhow::Result<C> {
+        Layout::new(Some(&self.at(SETTINGS))).settings(name)
     }
 
     pub(super) fn put_all(&self, files: &[File]) -> anyhow::Result<bool> {
@@ -103,7 +116,14 @@ impl Place {
         cluster: &proxy::Config,
         changed: bool,
     ) -> anyhow::Result<()> {
-        let [settings, program, unit] = daemon.files(cluster)?;
+        let [mut settings, program, unit] = daemon.files(cluster)?;
+        // Whichever machine leads has to give out the same addresses.
+        if let ("controller-manager", Source::Settings(text)) = (daemon.name, &mut settings.from)
+            && let Some(member) = Member::open(&self.layout())?
+        {
+            let pools = serde_json::to_string(&member.place.load_balancer_pools)?;
+            *text = text.replacen('\n', &format!("\nload_balancer_pools = {pools}\n"), 1);
+        }
         let mut changed = self.put(&settings)? || changed;
         if let Source::Program(new) = &program.from
             && !self.dry_run

@@ -1,0 +1,88 @@
+//! A machine with a service for each daemon, as one of several in a control plane. What `ironclad up` and `join` do for that
+//! within their process is done here from outside: by the services' environment, and by calls to the store.
+
+use std::net::{IpAddr, SocketAddr};
+
+use anyhow::{Context as _, ensure};
+use client::Client;
+use daemon::Context;
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use tokio_util::sync::CancellationToken;
+
+use super::{Args, DATA, Place, SETTINGS};
+use crate::join::{self, API_PORT};
+use crate::layout::Layout;
+use crate::member::Member;
+use crate::{cluster, kubeconfig, members, servers, target};
+
+/// In the environment of every machine that others can join.
+pub(super) const PEER_LISTEN: &str = "IRONCLAD_STORE__PEER__LISTEN";
+
+/// Gets the cluster's keys, to where the services look for them, and makes this machine known to the store.
+pub(super) fn enroll(args: &Args, layout: &Layout) -> anyhow::Result<()> {
+    ensure!(!layout.kubeconfig().exists(), "a cluster of its own is in {DATA}");
+    for dir in [DATA, &format!("{SETTINGS}/pki")] {
+        std::fs::create_dir_all(dir).with_context(|| format!("create {dir}"))?;
+    }
+    join::enroll(&args.invitation, layout)
+}
+
+/// Gives the store its certificate, and returns the variables that open it to other members and make leaders be elected.
+pub(super) fn variables(layout: &Layout, own: IpAddr) -> anyhow::Result<Vec<(String, String)>> {
+    let initial = Member::open(layout)?.and_then(|member| member.place.initial_cluster);
+    let ctx = Context::new(CancellationToken::new());
+    let store = members::config(layout, own, initial.as_deref(), &ctx)?;
+    let mut all = Vec::new();
+    let mut set = |key: &str, value: &str| all.push((format!("IRONCLAD_{key}"), value.to_owned()));
+    set("STORE__NAME", &store.name);
+    set("STORE__INITIAL_CLUSTER", &store.initial_cluster);
+    set("STORE__INITIAL_CLUSTER_STATE", &store.initial_cluster_state);
+    for (side, listen) in [("CLIENT", &store.client.listen), ("PEER", &store.peer.listen)] {
+        set(&format!("STORE__{side}__LISTEN"), listen);
+        set(&format!("STORE__{side}__TLS"), "files");
+    }
+    set("APISERVER__STORE__ENDPOINTS", &format!("https://{}", store.client.listen));
+    for files in ["STORE__CLIENT__FILES", "STORE__PEER__FILES", "APISERVER__STORE__TLS"] {
+        for (key, file) in [("CA", "ca.crt"), ("CERT", "member.crt"), ("KEY", "member.key")] {
+            set(&format!("{files}__{key}"), &format!("{SETTINGS}/pki/store/{file}"));
+        }
+    }
+    for daemon in ["SCHEDULER", "CONTROLLER_MANAGER"] {
+        set(&format!("{daemon}__LEADER_ELECT"), "true");
+        set(&format!("{daemon}__IDENTITY"), &own.to_string());
+    }
+    Ok(all)
+}
+
+/// Returns when the store that was just started is a member that votes, known by this address. Before that it serves no API server.
+pub(super) async fn admit(layout: &Layout, own: IpAddr) -> anyhow::Result<()> {
+    let ctx = Context::new(CancellationToken::new());
+    let store = members::channel(layout, &own.to_string())?;
+    if layout.member().exists() {
+        members::promote(store.clone(), layout, own, &ctx).await?;
+    }
+    members::settle(store, own, ctx).await;
+    Ok(())
+}
+
+/// Writes down what machines that join read first.
+pub(super) async fn announce(place: &Place, own: IpAddr) -> anyhow::Result<()> {
+    let (layout, networks) = (place.layout(), place.networks()?);
+    let (_, tls) = kubeconfig::read(&layout.kubeconfig())?;
+    let server = format!("https://{}", SocketAddr::new(own, API_PORT));
+    let controllers: controller_manager::Config = place.settings("controller-manager")?;
+    let (pods, services) = (&networks.pod_cidr, &networks.service_cidr);
+    let told =
+        cluster::announcement(&server, &tls.ca, pods, services, &controllers.load_balancer_pools)?;
+    cluster::announce(told, target::channel(&layout)?, Context::new(CancellationToken::new()))
+        .await;
+    remember_servers(&layout).await
+}
+
+/// Lets commands on this machine know the other API servers.
+pub(super) async fn remember_servers(layout: &Layout) -> anyhow::Result<()> {
+    let client = Client::new(target::channel(layout)?, "ironclad");
+    let slice = client.get::<EndpointSlice>("default", "kubernetes").await;
+    servers::remember(layout, &servers::urls(&slice.context("ask for the API servers")?));
+    Ok(())
+}
