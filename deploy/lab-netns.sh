@@ -1,10 +1,11 @@
 #!/bin/sh
 # deploy/lab-netns.sh up|down 2|3 IRONCLAD: a cluster of two machines, or three, as network namespaces of this one. `one` and `two`
 # share a link, `three` is behind a router. Nothing leaves them. Needs root.
+# Their data is in the directory ironclad-lab below $IRONCLAD_LAB, or below /var/lib.
 set -eu
 usage="usage: deploy/lab-netns.sh up|down 2|3 IRONCLAD"
 ironclad=$(readlink -f "${3:?$usage}")
-lab=/var/lib/ironclad-lab
+lab=${IRONCLAD_LAB:-/var/lib}/ironclad-lab
 joining=two
 [ "$2" = 2 ] || joining="two three"
 

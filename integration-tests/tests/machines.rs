@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use client::transport::Kind;
+use integration_tests::apart::project;
 use integration_tests::load::Load;
 use integration_tests::members::soon;
 use integration_tests::neighbour::Neighbour;
@@ -34,13 +35,27 @@ const WRITES_AGAIN_MAX: Duration = Duration::from_secs(10);
 const LAG_MAX: Duration = Duration::from_secs(5);
 
 pub(crate) fn trials() -> Vec<Trial> {
-    machine::trials(vec![
+    let mut lacks = machine::lacks();
+    lacks.extend((!machine::answers("kubectl", &["version", "--client"])).then_some("kubectl"));
+    let mut trials = machine::trials(vec![
         ("root_node_machines_join", || machine::block_on(joined())),
         ("root_node_control_plane_survives_its_leader", || machine::block_on(survives())),
         ("root_node_is_cut_off_and_heals", || machine::block_on(cut_off::worker())),
         ("root_node_machines_of_both_families", || machine::block_on(families::both())),
         ("root_node_machines_without_ipv4", || machine::block_on(families::six())),
-    ])
+    ]);
+    trials.push(machine::trial_lacking(&lacks, "root_node_lab_of_namespaces", lab));
+    trials
+}
+
+/// What `just lab-netns` starts, with `kubectl proxy` and `port-forward` from one machine to the other.
+fn lab() -> anyhow::Result<()> {
+    let dir = tempfile::tempdir()?;
+    let scripts = ["integration-tests/tests/machines/lab.sh", "deploy/lab-netns.sh"].map(project);
+    let mut command = std::process::Command::new("unshare");
+    command.args(["--mount", "sh"]).args(scripts).arg(program("ironclad")?);
+    ensure!(command.env("IRONCLAD_LAB", dir.path()).status()?.success(), "the lab fails");
+    Ok(())
 }
 
 /// A machine that has joined, in a data directory of its own. Every trace of it goes when it is dropped.
