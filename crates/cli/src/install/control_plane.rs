@@ -2,6 +2,7 @@
 //! within their process is done here from outside: by the services' environment, and by calls to the store.
 
 use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use client::Client;
@@ -17,14 +18,18 @@ use crate::{cluster, kubeconfig, members, servers, target};
 
 /// In the environment of every machine that others can join.
 pub(super) const PEER_LISTEN: &str = "IRONCLAD_STORE__PEER__LISTEN";
+/// How long a store that has started may take to answer.
+const STORE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Gets the cluster's keys, to where the services look for them, and makes this machine known to the store.
 pub(super) fn enroll(args: &Args, layout: &Layout) -> anyhow::Result<()> {
     ensure!(!layout.kubeconfig().exists(), "a cluster of its own is in {DATA}");
-    for dir in [DATA, &format!("{SETTINGS}/pki")] {
+    let pki = format!("{SETTINGS}/pki");
+    for dir in [DATA, &pki] {
         std::fs::create_dir_all(dir).with_context(|| format!("create {dir}"))?;
     }
-    join::enroll(&args.invitation, layout)
+    // An empty directory would make a machine that was refused look installed.
+    join::enroll(&args.invitation, layout).inspect_err(|_| drop(std::fs::remove_dir(&pki)))
 }
 
 /// Gives the store its certificate, and returns the variables that open it to other members and make leaders be elected.
@@ -61,8 +66,8 @@ pub(super) async fn admit(layout: &Layout, own: IpAddr) -> anyhow::Result<()> {
     if layout.member().exists() {
         members::promote(store.clone(), layout, own, &ctx).await?;
     }
-    members::settle(store, own, ctx).await;
-    Ok(())
+    let settled = tokio::time::timeout(STORE_TIMEOUT, members::settle(store, own, ctx)).await;
+    settled.with_context(|| format!("the store does not answer at {own}"))
 }
 
 /// Writes down what machines that join read first.
