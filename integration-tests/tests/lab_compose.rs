@@ -118,6 +118,13 @@ fn lab() -> anyhow::Result<()> {
         soon("the Service answers", || page(machine)).context(machine)?;
     }
 
+    docker.run("docker", &["kill", "control1"])?;
+    for verb in ["cordon", "uncordon"] {
+        soon("two of three take writes", || {
+            docker.on("control2", &["ironclad", "node", verb, "worker1"])
+        })?;
+    }
+
     // Power goes, and comes back.
     docker.run("docker", &[&["restart", "--time", "0"], &MACHINES[..]].concat())?;
     for machine in MACHINES {
