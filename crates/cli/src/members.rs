@@ -11,7 +11,6 @@ use auth::cluster::{Cluster, write_file};
 use auth::pki::Subject;
 use daemon::tls::{ClientTls, TlsFiles};
 use daemon::{Backoff, Channel, Context};
-use store::Store;
 use tonic::Code;
 use wire::etcdserverpb::cluster_client::ClusterClient;
 use wire::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -20,8 +19,8 @@ use wire::etcdserverpb::{
     MemberUpdateRequest, StatusRequest,
 };
 
-use crate::address;
 use crate::layout::Layout;
+use crate::{address, servers};
 
 const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
@@ -37,6 +36,10 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 const CERTIFICATE: &str = "member";
 /// Where its address is written down, for commands.
 const OWN_ADDRESS: &str = "address";
+
+fn client_url(address: &str) -> String {
+    format!("https://{}:{CLIENT_PORT}", address::in_url(address))
+}
 
 fn peer_url(address: IpAddr) -> String {
     format!("https://{}", SocketAddr::new(address, PEER_PORT))
@@ -92,15 +95,15 @@ fn members_at(layout: &Layout, address: &str) -> anyhow::Result<ClusterClient<Ch
     Ok(ClusterClient::new(channel(layout, address)?))
 }
 
-fn channel(layout: &Layout, address: &str) -> anyhow::Result<Channel> {
+/// A way to the store at an address, as a member.
+pub(crate) fn channel(layout: &Layout, address: &str) -> anyhow::Result<Channel> {
     let read = |name: &str| {
         let path = layout.store_pki().join(name);
         std::fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))
     };
     let identity = (read(&format!("{CERTIFICATE}.crt"))?, read(&format!("{CERTIFICATE}.key"))?);
     let tls = ClientTls { ca: read("ca.crt")?, identity: Some(identity), server_name: None };
-    let url = format!("https://{}:{CLIENT_PORT}", address::in_url(address));
-    daemon::channel::connect(&url, Some(&tls))
+    daemon::channel::connect(&client_url(address), Some(&tls))
 }
 
 /// Makes the store on this machine, with the address `own`, known to the one at `first` as a member that is to come. Returns
@@ -156,12 +159,12 @@ async fn add(
 
 /// Waits until the member on this machine counts: it begins as one that only learns.
 pub(crate) async fn promote(
-    store: &Store,
+    store: Channel,
     layout: &Layout,
     own: IpAddr,
     ctx: &Context,
 ) -> anyhow::Result<()> {
-    let mut itself = ClusterClient::new(daemon::channel::in_memory(store.routes(), ()));
+    let mut itself = ClusterClient::new(store);
     let began = ctx.clock.monotonic();
     let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MOST);
     let url = peer_url(own);
@@ -224,6 +227,8 @@ pub(crate) struct State {
     /// `leader`, `follower` or `learner`.
     pub(crate) role: &'static str,
     pub(crate) version: String,
+    /// Alarms, and that it has no leader.
+    pub(crate) errors: Vec<String>,
 }
 
 /// All members; none where the store is not open to others.
@@ -232,25 +237,31 @@ pub(crate) async fn all(layout: &Layout) -> anyhow::Result<Vec<Member>> {
         return Ok(Vec::new());
     }
     let list = MemberListRequest { linearizable: false };
-    let known = members_at(layout, &itself(layout)?)?.member_list(list).await;
+    let known = members_at(layout, &nearest(layout)?)?.member_list(list).await;
     let mut members = Vec::new();
     for member in known.context("ask for the members")?.into_inner().members {
         let address = member.peer_ur_ls.first().map(|url| host(url).to_owned()).unwrap_or_default();
         let asked = async {
             let mut member = MaintenanceClient::new(channel(layout, &address)?);
-            anyhow::Ok(member.status(StatusRequest {}).await?.into_inner())
+            anyhow::Ok(member.status(StatusRequest {}).await?.into_parts())
         };
         let state = match tokio::time::timeout(STATUS_TIMEOUT, asked).await {
-            Ok(Ok(status)) => {
+            Ok(Ok((headers, status, _))) => {
                 let leads = status.leader == member.id;
                 let role = match (status.is_learner, leads) {
                     (true, _) => "learner",
                     (_, true) => "leader",
                     _ => "follower",
                 };
-                Ok(State { role, version: status.version })
+                let release =
+                    headers.get(store::RELEASE_HEADER).and_then(|text| text.to_str().ok());
+                Ok(State {
+                    role,
+                    version: release.unwrap_or("?").to_owned(),
+                    errors: status.errors,
+                })
             }
-            Ok(Err(error)) => Err(format!("{error:#}")),
+            Ok(Err(error)) => Err(error.root_cause().to_string()),
             Err(_) => Err("does not answer".to_owned()),
         };
         members.push(Member { address, state });
@@ -259,10 +270,14 @@ pub(crate) async fn all(layout: &Layout) -> anyhow::Result<Vec<Member>> {
     Ok(members)
 }
 
-/// The address of the member on this machine.
-fn itself(layout: &Layout) -> anyhow::Result<String> {
+/// The address of the member on this machine, or of another if that is away.
+fn nearest(layout: &Layout) -> anyhow::Result<String> {
     let path = layout.store_pki().join(OWN_ADDRESS);
-    std::fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))
+    let own = std::fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))?;
+    let mut urls = vec![client_url(&own)];
+    urls.extend(servers::known(layout).iter().map(|url| client_url(host(url))));
+    servers::reachable_first(&mut urls);
+    Ok(host(&urls[0]).to_owned())
 }
 
 /// The host of `https://host:port`.
@@ -276,8 +291,7 @@ pub(crate) async fn remove(layout: &Layout, address: IpAddr) -> anyhow::Result<b
     if !layout.store_pki().join("ca.crt").exists() {
         return Ok(false);
     }
-    // This machine's own member knows the others.
-    let mut members = members_at(layout, &itself(layout)?)?;
+    let mut members = members_at(layout, &nearest(layout)?)?;
     let list = MemberListRequest { linearizable: true };
     let all = members.member_list(list).await.context("ask for the members")?.into_inner().members;
     let url = peer_url(address);
@@ -292,8 +306,8 @@ pub(crate) async fn remove(layout: &Layout, address: IpAddr) -> anyhow::Result<b
 }
 
 /// Tells the store where this machine's member is, where that has changed: a store that was alone had no address.
-pub(crate) async fn settle(store: Store, own: IpAddr, ctx: Context) {
-    let mut members = ClusterClient::new(daemon::channel::in_memory(store.routes(), ()));
+pub(crate) async fn settle(store: Channel, own: IpAddr, ctx: Context) {
+    let mut members = ClusterClient::new(store);
     let url = peer_url(own);
     let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MOST);
     while !ctx.shutdown.is_cancelled() {

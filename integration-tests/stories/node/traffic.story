@@ -48,6 +48,16 @@ $slice
 POST ingresses {$a, spec: {rules: [{host: tcp, $all}]}}
 soon $ask tcp -> 0 a1
 
+## A backend may be an ExternalName, but not one of the machine's loopback
+POST services {$a, spec: {$ports}}
+$slice
+POST services {metadata: {name: b}, spec: {type: ExternalName, externalName: a.$ns.svc.cluster.local}}
+POST ingresses {$a, spec: {rules: [{host: external,
+  http: {paths: [{path: /, pathType: Prefix, backend: {service: {name: b, port: {number: 81}}}}]}}]}}
+soon $ask external -> 0 a1
+PATCH services/b {spec: {externalName: localhost}}
+soon $ask external -> 0 "~no usable address"
+
 ## An Ingress is served once its class is ours, also if an annotation repeats the name
 POST services {$a, spec: {$ports}}
 $slice
@@ -59,6 +69,7 @@ PATCH ingresses/a {metadata: {annotations: {kubernetes.io/ingress.class: a}}}
 still $ask class -> 0 a1
 DELETE ingressclasses/a
 soon $ask class -> 0 "!~a1"
+soon GET ingresses/a -> 200 {status: {loadBalancer: {ingress: []}}}
 
 ## A host shows what its Secret has now; a certificate without hosts is for all others
 POST services {$a, spec: {$ports}}
@@ -67,7 +78,7 @@ let read RUN cd $dir; echo "{tls.crt: $(base64 -w0 tls.crt), tls.key: $(base64 -
 $certify /CN=first
 $read
 POST secrets {$a, type: kubernetes.io/tls, data: $data}
-POST secrets {metadata: {name: b}, type: kubernetes.io/tls, data: $data}
+POST secrets {metadata: {name: b}, type: Opaque, data: $data}
 POST ingresses {$a, spec: {tls: [{hosts: ["*.safe"], secretName: a}, {secretName: b}], rules: [{host: my.safe, $all}]}}
 soon RUN $edge -k https://my.safe -> 0 a1
 RUN $edge -i my.safe/x?y -> 0 "~location: https://my.safe/x?y"
@@ -90,6 +101,9 @@ soon $in 'nc -w 1 $vip 81' -> 1 "~refused"
 $slice
 soon RUN $get $vip:81 $node:81 $node:$port | xargs -> 0 a1 a1 a1
 RUN $get 127.0.0.1:$port -> 7
+PATCH services/a {spec: {externalTrafficPolicy: Local}}
+still RUN $get 127.0.0.1:$port -> 7
+PATCH services/a {spec: {externalTrafficPolicy: Cluster}}
 PATCH services/a {spec: {type: ClusterIP}}
 soon RUN $get $node:$port -> 7
 PATCH services/a {metadata: {labels: {service.kubernetes.io/service-proxy-name: other}}}
