@@ -332,7 +332,7 @@ impl Progress<'_> {
     fn containers(&mut self) {
         for container in ephemeral_containers(self.spec) {
             // What it left behind when it ended is there to be looked at.
-            if self.seen.latest(&container.name).is_none() {
+            if self.seen.latest(&container.name).is_none_or(|run| run.state == State::Created) {
                 self.start(Role::Ephemeral, &container, None);
             }
         }
@@ -438,9 +438,14 @@ impl Progress<'_> {
         if let Some(wait) = backoff.zip(crashed).and_then(|(b, at)| b.left(at, self.now)) {
             return self.outcome.soonest(wait);
         }
+        // What was made but never started is no run. It is made again, as it may lack what is added before a start.
+        let unstarted = latest.filter(|run| run.state == State::Created);
+        self.outcome
+            .steps
+            .extend(unstarted.map(|run| Step::RemoveContainer { id: run.id.clone() }));
         self.outcome.steps.push(Step::Start {
             name: container.name.clone(),
-            attempt: latest.map_or(0, |run| run.attempt.saturating_add(1)),
+            attempt: latest.map_or(0, |run| run.attempt.saturating_add(unstarted.is_none().into())),
             crashed,
             sandbox: self.sandbox.id.clone(),
         });
@@ -729,5 +734,14 @@ mod tests {
         runs.sandboxes[0].id = "new".into();
         let pod = pod(&[], &["x", "y"], "OnFailure");
         assert_eq!(steps(&pod, &runs, &Local::default()), "start y 1");
+    }
+
+    #[test]
+    fn a_start_that_was_cut_short_is_no_restart() {
+        let made = seen(vec![run("x", State::Created, 0, 0)]);
+        assert_eq!(
+            steps(&pod(&[], &["x"], "Never"), &made, &Local::default()),
+            "remove x-0, start x 0"
+        );
     }
 }
