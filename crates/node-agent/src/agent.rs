@@ -182,7 +182,9 @@ impl Agent {
                 let event = tokio::select! {
                     event = events.next() => event,
                     () = tokio::time::sleep(wait) => {
-                        wait = RELIST;
+                        if std::mem::replace(&mut wait, RELIST) == RELIST_FIRST {
+                            self.shared.inboxes.lock().values().for_each(|inbox| inbox.wake.notify_one());
+                        }
                         self.look_through().await;
                         continue;
                     }

@@ -321,6 +321,7 @@ async fn join(config: &Config, channel: Channel, ctx: &Context) -> anyhow::Resul
         node: facts,
         owners: Mutex::new(HashMap::new()),
         inboxes: Mutex::default(),
+        watches: Mutex::default(),
         forgotten: Mutex::default(),
         weights: Mutex::default(),
         admitted: Mutex::default(),

@@ -18,7 +18,7 @@ use crate::pod::spec::{self, Mount, SandboxWish};
 use crate::pod::{Role, Waiting, host_network, namespace, uid};
 use crate::runtime::Image;
 use crate::volumes::env_files;
-use crate::worker::{Shared, about};
+use crate::worker::{Inbox, Shared, about};
 
 const CONFIG_RETRY: SignedDuration = SignedDuration::from_secs(5);
 /// How long to wait for news of an object that has been read before.
@@ -71,6 +71,7 @@ pub(crate) struct Starter {
     /// Ids of the images that the pod was given.
     had: BTreeSet<String>,
     shared: Arc<Shared>,
+    inbox: Arc<Inbox>,
     /// Failed pulls in a row, by image.
     pulls: BTreeMap<String, u32>,
     config_maps: Known<ConfigMap>,
@@ -103,9 +104,9 @@ fn no_user_namespaces(handler: &str) -> String {
 type Known<T> = Mutex<BTreeMap<String, T>>;
 
 impl Starter {
-    pub(crate) fn new(shared: Arc<Shared>) -> Self {
+    pub(crate) fn new(shared: Arc<Shared>, inbox: Arc<Inbox>) -> Self {
         let (config_maps, secrets) = (Known::default(), Known::default());
-        Self { shared, pulls: BTreeMap::new(), had: BTreeSet::new(), config_maps, secrets }
+        Self { shared, inbox, pulls: BTreeMap::new(), had: BTreeSet::new(), config_maps, secrets }
     }
 
     /// Makes a pod's sandbox; reason and text of an event where that fails.
@@ -212,7 +213,10 @@ impl Starter {
                 Ok(None)
             }
             Ok(Err(error)) if error.is_forbidden() || old.is_none() => Err(error.to_string()),
-            Ok(Err(_)) | Err(_) => Ok(old),
+            Ok(Err(_)) | Err(_) => {
+                self.inbox.stale.store(true, std::sync::atomic::Ordering::SeqCst);
+                Ok(old)
+            }
         }
     }
 

@@ -85,13 +85,20 @@ pub struct Volumes {
     pub(crate) events: Option<Recorder>,
 }
 
-/// The ConfigMaps and Secrets a pod refers to anywhere, optional or not.
+/// The ConfigMaps and Secrets that a pod's variables and volumes refer to, optional or not.
 #[must_use]
 pub fn needs(pod: &Pod) -> (BTreeSet<String>, BTreeSet<String>) {
-    let env::Needs { mut config_maps, mut secrets } = env::needs(pod);
-    let Some(spec) = &pod.spec else { return (config_maps, secrets) };
-    secrets.extend(spec.image_pull_secrets.iter().flatten().map(|r| r.name.clone()));
-    for volume in spec.volumes.iter().flatten() {
+    let ((mut config_maps, mut secrets), of_env) = (mounted(pod), env::needs(pod));
+    config_maps.extend(of_env.config_maps);
+    secrets.extend(of_env.secrets);
+    (config_maps, secrets)
+}
+
+/// Those of them that its volumes are made from.
+#[must_use]
+pub fn mounted(pod: &Pod) -> (BTreeSet<String>, BTreeSet<String>) {
+    let (mut config_maps, mut secrets) = (BTreeSet::new(), BTreeSet::new());
+    for volume in pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()) {
         config_maps.extend(volume.config_map.iter().map(|v| v.name.clone()));
         secrets.extend(volume.secret.iter().filter_map(|v| v.secret_name.clone()));
         for source in volume.projected.iter().flat_map(|p| p.sources.iter().flatten()) {
@@ -105,9 +112,15 @@ pub fn needs(pod: &Pod) -> (BTreeSet<String>, BTreeSet<String>) {
 /// Whether a pod has volumes that follow changes in the cluster.
 #[must_use]
 pub fn changes(pod: &Pod) -> bool {
+    is_polled(pod) || pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()).any(is_given)
+}
+
+/// Whether it has some of whose changes no watch tells: claims that grow, drivers that publish anew, trust bundles.
+#[must_use]
+pub fn is_polled(pod: &Pod) -> bool {
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
     let claims = |v: &Volume| v.persistent_volume_claim.is_some() || v.ephemeral.is_some();
-    volumes.into_iter().any(|volume| is_given(volume) || volume.csi.is_some() || claims(volume))
+    volumes.into_iter().any(|v| v.csi.is_some() || claims(v) || fill::bundles(v).next().is_some())
 }
 
 /// Whether a volume's files come from the cluster; such volumes are mounted read-only.

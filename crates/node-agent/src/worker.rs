@@ -6,6 +6,7 @@
 
 mod grant;
 mod observe;
+mod sources;
 mod stop;
 
 use std::collections::{HashMap, HashSet};
@@ -47,8 +48,6 @@ const RETRY_FIRST: Duration = Duration::from_millis(500);
 const RETRY_MOST: Duration = Duration::from_secs(20);
 /// How often a pod is looked at though nothing has happened.
 const RESYNC: Duration = Duration::from_secs(60);
-/// How often volumes of a running pod take over changes.
-pub(crate) const REFRESH: Duration = Duration::from_secs(10);
 /// How often a critical pod looks whether others have made room for it.
 const ROOM_POLL: Duration = Duration::from_millis(250);
 /// And one that wants to grow.
@@ -86,6 +85,8 @@ pub(crate) struct Shared {
     pub(crate) owners: Mutex<HashMap<String, String>>,
     /// How each pod's worker is told of things, by uid.
     pub(crate) inboxes: Mutex<HashMap<String, Arc<Inbox>>>,
+    /// The ConfigMaps and Secrets that pods mount.
+    pub(crate) watches: Mutex<sources::Watches>,
     /// When pods were forgotten whose sandbox the runtime may still be making, for an agent that was killed since.
     pub(crate) forgotten: Mutex<HashMap<String, Duration>>,
     /// What each class of pods was last given, to write it only when it changes.
@@ -117,6 +118,8 @@ pub(crate) struct Inbox {
     evicting: Notify,
     /// A status could not be written.
     pub(crate) unsaid: std::sync::atomic::AtomicBool,
+    /// What its volumes are made from may have changed.
+    pub(crate) stale: std::sync::atomic::AtomicBool,
     pub(crate) wake: Notify,
 }
 
@@ -158,7 +161,7 @@ pub(crate) struct Worker {
 impl Worker {
     pub(crate) fn new(shared: Arc<Shared>, uid: String, inbox: Arc<Inbox>) -> Self {
         let probes = Probes::new(shared.clone(), inbox.clone());
-        let starter = Starter::new(shared.clone());
+        let starter = Starter::new(shared.clone(), inbox.clone());
         let local = Local { start_time: Some(shared.ctx.clock.now()), ..Local::default() };
         let (said, messages, refreshed) = (None, HashMap::new(), None);
         Self {
@@ -233,7 +236,7 @@ impl Worker {
             self.local.evicted = Some(("DeadlineExceeded".to_owned(), text.to_owned()));
             self.tell(&pod, None, "Normal", "DeadlineExceeded", text);
         }
-        self.forgive(&pod);
+        self.hear_of_changes(&pod);
         self.hold_pulls(&pod, now);
         self.tell_of_crashes(&pod, &seen, now);
         let outcome = sync(&pod, &seen, &self.local, now);
@@ -267,6 +270,7 @@ impl Worker {
 
     /// Takes its volumes from a pod that has ended: others may wait for them.
     async fn free(&mut self, pod: &Pod) -> Result<(), Error> {
+        self.forget_sources();
         // An end that only we know of is undone by our restart. But an eviction is for the disk, which the store may lack too.
         let sure = self.local.evicted.as_ref().is_none_or(|(reason, _)| reason == "Evicted");
         if !self.freed && (sure || crate::pod::sync::ended(pod)) {
@@ -297,13 +301,14 @@ impl Worker {
         let deadline = time_left(pod, &self.local, now).filter(|left| left.is_positive());
         let waits = [outcome.look_again, deadline];
         let soonest = waits.into_iter().flatten().min().and_then(|w| Duration::try_from(w).ok());
-        let refresh = (!self.freed && crate::volumes::changes(pod)).then_some(REFRESH);
+        let refresh = self.next_refresh(pod);
         let deferred = self.local.resize_refused.as_ref().filter(|(why, _)| why == "Deferred");
         [soonest, refresh, deferred.map(|_| RESIZE_POLL)].into_iter().flatten().min()
     }
 
     async fn orphan(&mut self, seen: &RuntimePod, now: Timestamp) -> Result<Next, Error> {
         self.probes.end();
+        self.forget_sources();
         let outcome = sync_orphan(seen, &self.local, now);
         if outcome.steps.is_empty() {
             return Ok(Next::Wait(None));
@@ -357,9 +362,16 @@ impl Worker {
         shared.volumes.forget(&self.uid)
     }
 
-    /// With another image or other resources, a container does not wait for how it fared before.
-    fn forgive(&mut self, pod: &Arc<Pod>) {
-        let Some(before) = self.before.replace(pod.clone()) else { return };
+    /// Compares the pod with that of the round before.
+    fn hear_of_changes(&mut self, pod: &Arc<Pod>) {
+        let Some(before) = self.before.replace(pod.clone()) else { return self.watch_sources(pod) };
+        let (old, new) = (&before.metadata, &pod.metadata);
+        if old.labels != new.labels || old.annotations != new.annotations || before.spec != pod.spec
+        {
+            // The downward API shows these.
+            self.inbox.stale.store(true, std::sync::atomic::Ordering::SeqCst);
+        }
+        // With another image or other resources, a container does not wait for how it fared before.
         let earlier = before.spec.iter().flat_map(containers);
         for ((_, old), (_, new)) in earlier.zip(pod.spec.iter().flat_map(containers)) {
             if old.image != new.image || old.resources != new.resources {
@@ -539,19 +551,6 @@ impl Worker {
                 self.finished = true;
                 Ok(())
             }
-        }
-    }
-
-    async fn refresh(&mut self, pod: &Arc<Pod>, seen: &RuntimePod) {
-        let now = self.shared.ctx.clock.monotonic();
-        let fresh = self.refreshed.is_some_and(|at| now.saturating_sub(at) < REFRESH);
-        if fresh || !crate::volumes::changes(pod) {
-            return;
-        }
-        self.refreshed = Some(now);
-        let ips = seen.sandboxes.first().map(|s| s.ips.clone()).unwrap_or_default();
-        if let Err(error) = self.starter.volumes(pod, ips).await {
-            tracing::warn!(pod = self.uid, error, "volumes not refreshed");
         }
     }
 

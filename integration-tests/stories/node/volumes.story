@@ -33,6 +33,9 @@ POST secrets {$a, stringData: {s: hush}}
 PATCH pods/a {metadata: {labels: {b: null}}}
 soon $in 'echo $(ls /v; grep -h . /v/k /x/d/k /etc/hosts /w/d/s /x/labels; stat -c %a /w/d/s)' -> 0 b k new new one hush p="q" 500
 soon $in 'ls /x' -> 0 "!~gone"
+# Sooner than the node would look by itself.
+PATCH configmaps/a {data: {k: newer}}
+$in 'for i in $(seq 80); do grep newer /v/k && break; sleep 0.1; done' -> 0 newer
 
 ## The pod's group owns its volumes, but not the node's paths
 POST secrets {$a, stringData: {s: hush}}

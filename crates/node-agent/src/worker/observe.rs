@@ -21,7 +21,9 @@ impl Worker {
             let mut seen = self.shared.runtime.pod(&self.uid).await?;
             let mut exits = self.inbox.exits.lock().clone();
             let runs = |run: &Container| run.state == State::Running && exits.contains_key(&run.id);
-            if !seen.containers.iter().any(runs) || waited >= EXIT_WAIT {
+            let behind = seen.containers.iter().any(runs)
+                || seen.sandboxes.iter().any(|s| s.ready && exits.contains_key(&s.id));
+            if !behind || waited >= EXIT_WAIT {
                 // Their end may have been reported: however far the runtime is behind, they do not run again.
                 for run in seen.containers.iter_mut().filter(|run| run.state == State::Running) {
                     exits.remove(&run.id).into_iter().for_each(|end| run.end(end));
