@@ -29,7 +29,7 @@ let small resources: {limits: {cpu: 200m}}
 POST pods {$a, spec: {$quick, containers: [{name: c, $idle, $large}, {name: d, $idle, $large}]}}
 soon GET pods/a -> 200 $ready
 STRATEGIC pods/a/resize {spec: {containers: [{name: c, $small}, {name: d, $small}]}}
-soon GET pods/a -> 200 {status: {conditions: "!~PodResize", containerStatuses: [{$small}, {$small}]}}
+soon GET pods/a -> 200 {status: {conditions: "!~PodResize", resources: {limits: {cpu: 400m}}, containerStatuses: [{$small}, {$small}]}}
 
 ## Restarts for other resources are no crashes
 POST pods {$a, spec: {$quick, containers: [{name: c, $idle, resources: {limits: {memory: 32Mi}},

@@ -298,7 +298,11 @@ pub fn as_given(pod: &Pod) -> Option<Pod> {
         (!same(Some(&given), container.resources.as_ref())).then_some(given)
     };
     let spec = pod.spec.as_ref()?;
-    let of_pod = status.resources.clone().filter(|r| !same(Some(r), spec.resources.as_ref()));
+    // Of a pod without resources of its own, the status has only sums.
+    let of_pod = spec
+        .resources
+        .as_ref()
+        .and_then(|own| status.resources.clone().filter(|r| !same(Some(r), Some(own))));
     if of_pod.is_none() && !containers(spec).any(|(_, c)| given(c).is_some()) {
         return None;
     }

@@ -264,6 +264,33 @@ pub fn busiest(spec: &PodSpec, own: impl Fn(&Container) -> i64) -> i64 {
     most.max(apps.saturating_add(beside))
 }
 
+/// What a pod's status says that it has: what it asks for as a whole, or else what its containers and its overhead come to.
+#[must_use]
+pub fn total(spec: &PodSpec) -> ResourceRequirements {
+    spec.resources.clone().unwrap_or_else(|| {
+        let (requests, mut limits) = (sum(spec, |c| parts(c).0), sum(spec, |c| parts(c).1));
+        // One container that may take any amount leaves the pod without a limit.
+        limits
+            .retain(|name, _| containers(spec).all(|(_, c)| quantity(parts(c).1, name).is_some()));
+        let [requests, limits] = [requests, limits].map(|list| (!list.is_empty()).then_some(list));
+        ResourceRequirements { requests, limits, claims: None }
+    })
+}
+
+fn sum(spec: &PodSpec, own: fn(&Container) -> Option<&List>) -> List {
+    let named = containers(spec).filter_map(|(_, c)| own(c)).chain(&spec.overhead).flatten();
+    let sums = named.map(|(name, written)| {
+        let milli = |list: Option<&List>| quantity(list, name).map_or(0, Quantity::milli_value);
+        let sum = busiest(spec, |c| milli(own(c))).saturating_add(milli(spec.overhead.as_ref()));
+        let sum = Quantity::of_milli(sum);
+        (
+            name.clone(),
+            Text(if written.0.ends_with('i') { binary(sum.value()) } else { sum.to_string() }),
+        )
+    });
+    sums.collect()
+}
+
 /// The limits of a pod as a whole: its own, or those of its containers together, where all of them have one.
 #[must_use]
 pub fn pod_limits(spec: &PodSpec) -> Limits {
@@ -408,5 +435,15 @@ mod tests {
         assert_eq!(limits(&spec, &side, 8 << 30).oom_score_adj, 875);
         spec.priority_class_name = Some("system-node-critical".into());
         assert_eq!(limits(&spec, &side, 8 << 30).oom_score_adj, -997);
+    }
+
+    #[test]
+    fn a_pod_has_what_its_containers_have_together() {
+        let mut pod =
+            spec(&[("cpu", "600m"), ("memory", "1Gi")], &[("cpu", "1"), ("memory", "1Gi")]);
+        pod.containers
+            .extend(spec(&[("cpu", "400m"), ("memory", "1Mi")], &[("cpu", "1")]).containers);
+        let want = spec(&[("cpu", "1"), ("memory", "1025Mi")], &[("cpu", "2")]);
+        assert_eq!(Some(total(&pod)), want.containers[0].resources);
     }
 }

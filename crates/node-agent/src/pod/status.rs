@@ -14,7 +14,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use super::resources::qos;
+use super::resources::{qos, total};
 use super::restart::{Anew, restarts};
 use super::spec::NodeFacts;
 use super::{
@@ -72,7 +72,7 @@ pub fn status(
         let list: Vec<ContainerStatus> = part.into_iter().map(|(_, status)| status).collect();
         (!list.is_empty() && !refused).then_some(list)
     };
-    let ips = look.ips(&old);
+    let (ips, resources) = (look.ips(&old), (!untaken).then(|| total(spec)));
     let (reason, message) = match &local.evicted {
         Some((reason, message)) => (Some(reason.clone()), Some(message.clone())),
         None if final_phase.is_some() => (old.reason.clone(), old.message.clone()),
@@ -91,8 +91,8 @@ pub fn status(
         start_time: old.start_time.clone().or_else(|| local.start_time.map(Time)),
         qos_class: old.qos_class.clone().or_else(|| Some(qos(spec).text().to_owned())),
         observed_generation: pod.metadata.generation,
-        resources: spec.resources.clone(),
-        allocated_resources: spec.resources.as_ref().and_then(|own| own.requests.clone()),
+        allocated_resources: resources.as_ref().and_then(|all| all.requests.clone()),
+        resources,
         reason,
         message,
         ..old
