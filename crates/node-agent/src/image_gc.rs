@@ -4,7 +4,6 @@
 //! stays, since it was loaded by hand and could not be pulled again.
 
 use std::collections::{BTreeMap, HashSet};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -156,11 +155,11 @@ fn wanted(pod: &Pod) -> Vec<String> {
 }
 
 /// Looks after the images.
-pub(crate) async fn keep(shared: Arc<Shared>, data_dir: PathBuf) {
+pub(crate) async fn keep(shared: Arc<Shared>) {
     // Until the pods are known, every image seems to be of no use.
     shared.cache.synced().await;
     loop {
-        let dir = data_dir.clone();
+        let dir = shared.node.image_dir.clone();
         let machine = shared.ctx.tasks.blocking(move || Machine::read(&dir)).await;
         let excess = shared.images.limits.excess(&machine.unwrap_or_default());
         match shared.images.free(&shared, excess).await {

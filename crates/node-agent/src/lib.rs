@@ -287,7 +287,8 @@ async fn join(config: &Config, channel: Channel, ctx: &Context) -> anyhow::Resul
     if let Err(error) = cgroup::make(&config.cgroup_root, &settings.reserve.limits(&machine)?) {
         tracing::warn!(%error, "the kernel does not hold pods together to what they may have");
     }
-    let facts = node::facts(&settings, &machine);
+    let mut facts = node::facts(&settings, &machine);
+    facts.image_dir = runtime.image_dir().await.unwrap_or(facts.image_dir);
     let pods = config.data_dir.join("pods");
     // Secrets below it are open to whoever a container runs as. They are not for users of the machine.
     std::fs::create_dir_all(&pods)
@@ -349,7 +350,7 @@ fn keep(
         (shared.runtime.clone(), shared.client.clone(), shared.cache.clone());
     let (node, dir) = (settings.name.clone(), config.data_dir.clone());
     Agent::start(shared.clone(), &dir, ctx);
-    ctx.tasks.endless("images", image_gc::keep(shared.clone(), dir.clone()));
+    ctx.tasks.endless("images", image_gc::keep(shared.clone()));
     ctx.tasks.part("device plugins", shared.devices.clone().run(ctx.clone()));
     ctx.tasks.part("news of plugins", shared.clone().tell_of_plugins());
     ctx.tasks.part("claims", shared.claims.clone().run(ctx.clone()));

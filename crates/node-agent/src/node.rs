@@ -110,6 +110,7 @@ pub fn facts(settings: &Settings, machine: &Machine) -> NodeFacts {
         cluster_domain: settings.cluster_domain.clone(),
         resolver: machine.resolver.clone(),
         cgroup_root: settings.cgroup_root.clone(),
+        image_dir: settings.data_dir.clone(),
         log_dir: settings.log_dir.clone(),
     }
 }
@@ -291,7 +292,7 @@ fn conditions(old: &[NodeCondition], seen: &Seen, now: Timestamp) -> Vec<NodeCon
         (
             "DiskPressure",
             pick(
-                low(&[Short::Disk, Short::Inodes]),
+                low(&[Short::Disk, Short::Inodes, Short::ImageDisk, Short::ImageInodes]),
                 ["KubeletHasDiskPressure", "kubelet has disk pressure"],
                 ["KubeletHasNoDiskPressure", "kubelet has no disk pressure"],
             ),

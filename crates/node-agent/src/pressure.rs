@@ -40,7 +40,7 @@ pub(crate) async fn look(
     pressure: &mut Pressure,
 ) -> Vec<Eviction> {
     let mut short = lack(shared, data_dir, pressure).await;
-    if matches!(short, Some(Lack { short: Short::Disk | Short::Inodes, .. })) {
+    if short.is_some_and(|lack| lack.short.condition() == Short::Disk.condition()) {
         // Images can be had again: they go before any pod does.
         match shared.images.free(shared, i64::MAX).await {
             Ok(0) => {}
@@ -80,12 +80,13 @@ fn evicted(pod: &Pod, text: String, grace_s: Option<i64>, disrupted: bool) -> Ev
 
 /// What the machine runs short of first; all of it becomes known.
 async fn lack(shared: &Shared, data_dir: &Path, pressure: &mut Pressure) -> Option<Lack> {
-    let dir = data_dir.to_owned();
-    let mut machine = shared.ctx.tasks.blocking(move || Machine::read(&dir)).await.ok()?;
+    let dirs = [data_dir.to_owned(), shared.node.image_dir.clone()];
+    let read = shared.ctx.tasks.blocking(move || dirs.map(|dir| Machine::read(&dir)));
+    let [mut machine, images] = read.await.ok()?;
     // Where memory is reserved, pods come to their own limit first.
     let left = cgroup::memory_left(&shared.node.cgroup_root);
     machine.available_bytes = machine.available_bytes.min(left.unwrap_or(i64::MAX));
-    let lacks = pressure.observe(&shared.reserve, &machine, shared.ctx.clock.monotonic());
+    let lacks = pressure.observe(&shared.reserve, &machine, &images, shared.ctx.clock.monotonic());
     let lasting = pressure.lasting();
     shared.short.send_if_modified(|short| {
         *short != lasting && {

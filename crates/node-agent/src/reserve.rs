@@ -15,10 +15,12 @@ use crate::pod::evict::Short;
 use crate::pod::resources::cpu_shares;
 
 /// What runs out, by the names that thresholds have.
-const SIGNALS: [(&str, Short); 4] = [
+const SIGNALS: [(&str, Short); 6] = [
     ("memory.available", Short::Memory),
     ("nodefs.available", Short::Disk),
     ("nodefs.inodesFree", Short::Inodes),
+    ("imagefs.available", Short::ImageDisk),
+    ("imagefs.inodesFree", Short::ImageInodes),
     ("pid.available", Short::Pids),
 ];
 /// What can be reserved, in the order of `kept`.
@@ -162,6 +164,8 @@ impl Reserve {
         match short {
             Short::Memory => MEMORY_BYTES,
             Short::Disk => Least::Percent(DISK_PERCENT).of(all).min(DISK_BYTES_MAX),
+            Short::ImageDisk => self.hard(Short::Disk, all),
+            Short::ImageInodes => self.hard(Short::Inodes, all),
             Short::Inodes | Short::Pids => Least::Percent(OTHERS_PERCENT).of(all),
         }
     }
@@ -215,11 +219,13 @@ pub(crate) struct Pressure {
 }
 
 impl Pressure {
-    /// Takes note of what the machine has at `now`, and returns what that is too little of.
+    /// Takes note of what the machine has at `now`, and returns what that is too little of. `images` is the machine with the disk
+    /// of its images.
     pub(crate) fn observe(
         &mut self,
         reserve: &Reserve,
         machine: &Machine,
+        images: &Machine,
         now: Duration,
     ) -> Vec<Lack> {
         let mut lacks = Vec::new();
@@ -228,6 +234,8 @@ impl Pressure {
                 Short::Memory => (machine.available_bytes, machine.memory_bytes),
                 Short::Disk => (machine.disk_free_bytes, machine.disk_bytes),
                 Short::Inodes => (machine.inodes_free, machine.inodes),
+                Short::ImageDisk => (images.disk_free_bytes, images.disk_bytes),
+                Short::ImageInodes => (images.inodes_free, images.inodes),
                 Short::Pids => (machine.pids_free, machine.pids),
             };
             let least = reserve.hard(short, all);
@@ -237,6 +245,9 @@ impl Pressure {
             if since.is_none() {
                 self.since.remove(&short);
             }
+            // Where the two disks are one, volumes count against their pods whichever threshold is met.
+            let shared = (images.disk_bytes, images.inodes) == (machine.disk_bytes, machine.inodes);
+            let short = if short == Short::ImageDisk && shared { Short::Disk } else { short };
             if all > 0 && available < least {
                 lacks.push(Lack { short, available, least, grace_s: Some(1) });
             } else if let (Some((least, grace)), Some(since)) = (soft, since)
@@ -310,7 +321,7 @@ mod tests {
         let (reserve, mut pressure) = (Reserve::of(&config).unwrap(), Pressure::default());
         let mut at = |second: u64, available_bytes: i64| {
             let machine = Machine { available_bytes, ..machine() };
-            let lacks = pressure.observe(&reserve, &machine, Duration::from_secs(second));
+            let lacks = pressure.observe(&reserve, &machine, &machine, Duration::from_secs(second));
             let graces: Vec<Option<i64>> = lacks.iter().map(|lack| lack.grace_s).collect();
             (graces, pressure.lasting().len())
         };
@@ -340,5 +351,20 @@ mod tests {
         let reserved = texts(&[("memory", "lots")]);
         let reserved = refused(Config { system_reserved: reserved, ..Config::default() });
         assert_eq!(reserved, "system_reserved: memory: \"lots\" is no amount");
+    }
+
+    #[test]
+    fn the_disk_of_images_has_thresholds_of_its_own() {
+        let config =
+            Config { eviction_hard: texts(&[("imagefs.available", "60%")]), ..Config::default() };
+        let reserve = Reserve::of(&config).unwrap();
+        let short = |disk_bytes: i64| {
+            let (mut pressure, images) = (Pressure::default(), Machine { disk_bytes, ..machine() });
+            pressure.observe(&reserve, &machine(), &images, Duration::ZERO);
+            pressure.lasting()
+        };
+        assert!(short(60 << 30).is_empty());
+        assert_eq!(short(200 << 30), [Short::ImageDisk]);
+        assert_eq!(short(100 << 30), [Short::Disk], "it is the node's own");
     }
 }

@@ -517,6 +517,13 @@ impl Runtime {
         Ok(reply.images.into_iter().map(image).collect())
     }
 
+    /// Where the runtime keeps images and what containers write, if it says so.
+    pub async fn image_dir(&self) -> Option<PathBuf> {
+        let reply =
+            self.images.clone().image_fs_info(soon(cri::ImageFsInfoRequest {})).await.ok()?;
+        Some(reply.into_inner().image_filesystems.into_iter().next()?.fs_id?.mountpoint.into())
+    }
+
     /// Fetches an image from its registry, as `user` with `password` where given.
     ///
     /// # Errors

@@ -33,6 +33,10 @@ pub enum Short {
     Disk,
     /// Files and directories that the disk can hold.
     Inodes,
+    /// The disk of images and of what containers write outside of volumes.
+    ImageDisk,
+    /// Files and directories that this one can hold.
+    ImageInodes,
     /// Numbers of processes.
     Pids,
 }
@@ -43,8 +47,8 @@ impl Short {
     pub fn resource(self) -> &'static str {
         match self {
             Self::Memory => "memory",
-            Self::Disk => "ephemeral-storage",
-            Self::Inodes => "inodes",
+            Self::Disk | Self::ImageDisk => "ephemeral-storage",
+            Self::Inodes | Self::ImageInodes => "inodes",
             Self::Pids => "pids",
         }
     }
@@ -54,7 +58,7 @@ impl Short {
     pub fn condition(self) -> &'static str {
         match self {
             Self::Memory => "MemoryPressure",
-            Self::Disk | Self::Inodes => "DiskPressure",
+            Self::Disk | Self::Inodes | Self::ImageDisk | Self::ImageInodes => "DiskPressure",
             Self::Pids => "PIDPressure",
         }
     }
@@ -63,8 +67,8 @@ impl Short {
     fn of(self, used: &Used) -> Option<&BTreeMap<String, i64>> {
         match self {
             Self::Memory => Some(&used.memory),
-            Self::Disk => Some(&used.disk),
-            Self::Inodes | Self::Pids => None,
+            Self::Disk | Self::ImageDisk => Some(&used.disk),
+            Self::Inodes | Self::ImageInodes | Self::Pids => None,
         }
     }
 
@@ -72,7 +76,8 @@ impl Short {
         match self {
             Self::Memory => used.memory.values().sum(),
             Self::Disk => used.disk.values().chain(used.volumes.values()).sum(),
-            Self::Inodes => used.inodes,
+            Self::ImageDisk => used.disk.values().sum(),
+            Self::Inodes | Self::ImageInodes => used.inodes,
             Self::Pids => used.pids,
         }
     }
@@ -80,8 +85,8 @@ impl Short {
     /// An amount as messages have it.
     fn text(self, amount: i64) -> String {
         match self {
-            Self::Memory | Self::Disk => format!("{}Ki", amount / 1024),
-            Self::Inodes | Self::Pids => amount.to_string(),
+            Self::Memory | Self::Disk | Self::ImageDisk => format!("{}Ki", amount / 1024),
+            Self::Inodes | Self::ImageInodes | Self::Pids => amount.to_string(),
         }
     }
 }

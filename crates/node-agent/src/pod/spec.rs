@@ -49,6 +49,8 @@ pub struct NodeFacts {
     pub resolver: Dns,
     /// Cgroup of all pods.
     pub cgroup_root: String,
+    /// Where the runtime keeps images, which may be on a disk of its own.
+    pub image_dir: std::path::PathBuf,
     /// Where logs of pods go.
     pub log_dir: String,
 }
