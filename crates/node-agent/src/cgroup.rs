@@ -1,7 +1,9 @@
 //! The cgroups pods live in, in both versions of the kernel's interface.
 //!
 //! Pods are below one root, by quality of service: `<root>/pod<uid>` (Guaranteed),
-//! `<root>/burstable/pod<uid>`, `<root>/besteffort/pod<uid>`. runc makes the containers' own.
+//! `<root>/burstable/pod<uid>`, `<root>/besteffort/pod<uid>`. runc makes the containers' own. Below a root that is a `slice`, all are.
+
+pub mod slice;
 
 use std::fs;
 use std::io;
@@ -40,11 +42,39 @@ pub fn is_v2() -> bool {
     Path::new(MOUNT).join("cgroup.controllers").exists()
 }
 
+fn below(parent: &str, name: &str) -> String {
+    match slice::stem(parent) {
+        Some(stem) => format!("{parent}/{stem}-{}", slice::named(name)),
+        None => format!("{parent}/{name}"),
+    }
+}
+
+/// The paths of the cgroups that Guaranteed, Burstable and BestEffort pods are in.
+#[must_use]
+pub fn classes(root: &str) -> [String; 3] {
+    let root = format!("/{root}");
+    [root.clone(), below(&root, "burstable"), below(&root, "besteffort")]
+}
+
+/// The path of a pod's cgroup in each of these.
+#[must_use]
+pub fn of_pod(root: &str, uid: &str) -> [String; 3] {
+    classes(root).map(|class| below(&class, &format!("pod{uid}")))
+}
+
+/// The unified hierarchy's weight, 1 to 10000, for shares of 2 to 262144.
+fn weight(shares: i64) -> i64 {
+    1 + (shares.clamp(2, 262_144) - 2) * 9999 / 262_142
+}
+
 /// Makes the cgroup at `path` (below the mount) in every hierarchy and sets its limits.
 ///
 /// # Errors
 /// When the kernel refuses; a limit whose controller is missing is passed over.
 pub fn make(path: &str, limits: &Limits) -> io::Result<()> {
+    if let Some(stem) = slice::stem(path) {
+        return slice::start(stem, &slice::properties(limits, is_v2()));
+    }
     if is_v2() {
         return make_v2(path, limits);
     }
@@ -77,6 +107,12 @@ pub fn may_swap(root: &str, may: bool) -> io::Result<()> {
     if !is_v2() {
         return Ok(());
     }
+    if let Some(stem) = slice::stem(root) {
+        return slice::start(
+            stem,
+            &[format!("MemorySwapMax={}", if may { "infinity" } else { "0" })],
+        );
+    }
     make_v2(root, &Limits::default())?;
     let most = if may { "max" } else { "0" };
     set(&Path::new(MOUNT).join(root).join("memory.swap.max"), Some(most.to_owned()))
@@ -87,6 +123,7 @@ pub fn may_swap(root: &str, may: bool) -> io::Result<()> {
 /// # Errors
 /// When processes are left in it.
 pub fn remove(path: &str) -> io::Result<()> {
+    slice::stem(path).map_or(Ok(()), slice::stop)?;
     places(path)?.iter().try_for_each(|dir| remove_tree(dir))
 }
 
@@ -115,6 +152,11 @@ pub async fn end(path: &str) -> io::Result<()> {
 /// # Errors
 /// When the hierarchies cannot be read.
 pub fn prune(path: &str) -> io::Result<()> {
+    if let Some(stem) = slice::stem(path)
+        && processes(path)?.is_empty()
+    {
+        slice::stop(stem)?;
+    }
     for dir in places(path)? {
         match remove_tree(&dir) {
             Err(error) if error.kind() != io::ErrorKind::ResourceBusy => return Err(error),
@@ -210,10 +252,7 @@ fn make_v2(path: &str, limits: &Limits) -> io::Result<()> {
         dir.push(part);
         fs::create_dir_all(&dir)?;
     }
-    // The kernel's weights 1..10000 for shares 2..262144.
-    let weight =
-        limits.cpu_shares.map(|s| (1 + (s.clamp(2, 262_144) - 2) * 9999 / 262_142).to_string());
-    set(&dir.join("cpu.weight"), weight)?;
+    set(&dir.join("cpu.weight"), limits.cpu_shares.map(|shares| weight(shares).to_string()))?;
     let quota =
         limits.cpu_milli.map(|m| format!("{} {PERIOD_US}", (m * PERIOD_US / 1000).max(1000)));
     set(&dir.join("cpu.max"), quota)?;

@@ -219,6 +219,10 @@ impl daemon::Config for Config {
             "container_log_max_size_mib: must be at least 1"
         );
         ensure!(self.container_log_max_files > 1, "container_log_max_files: must be at least 2");
+        ensure!(
+            !self.cgroup_root.ends_with(".slice"),
+            "cgroup_root: `.slice` is added where the runtime wants it"
+        );
         self.machine()?;
         if !["NoSwap", "LimitedSwap"].contains(&self.swap_behavior.as_str()) {
             bail!("swap_behavior: {:?} is neither NoSwap nor LimitedSwap", self.swap_behavior);

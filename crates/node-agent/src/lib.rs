@@ -241,15 +241,15 @@ async fn end_pods(config: &Config) -> anyhow::Result<()> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
         Err(error) => return Err(error).context("list pods"),
     };
-    let root = &config.cgroup_root;
+    // The runtime may be gone that knew which.
+    let roots = [config.cgroup_root.clone(), cgroup::slice::named(&config.cgroup_root)];
     for uid in pods {
         log_links::remove(&config.logs(), &uid).context("remove logs")?;
-        for class in ["", "burstable/", "besteffort/"] {
-            let path = format!("/{root}/{class}pod{uid}");
+        for path in roots.iter().flat_map(|root| cgroup::of_pod(root, &uid)) {
             cgroup::end(&path).await.with_context(|| path.clone())?;
         }
     }
-    Ok(cgroup::prune(&format!("/{root}"))?)
+    Ok(roots.iter().try_for_each(|root| cgroup::prune(root))?)
 }
 
 /// Starts the agent over `channel` as parts of `ctx`, and returns the service that the API server
@@ -268,13 +268,10 @@ pub fn start<'a>(
 async fn join(config: &Config, channel: Channel, ctx: &Context) -> anyhow::Result<NodeService> {
     std::fs::create_dir_all(&config.data_dir)
         .with_context(|| format!("create {}", config.data_dir.display()))?;
-    let settings = config.settings()?;
+    let mut settings = config.settings()?;
     let (runtime, cni) = runtime(config).await?;
     if config.containerd_address.is_empty() {
         ctx.tasks.part("containerd", private_containerd(config).keep(ctx.clone()));
-    }
-    if let Err(error) = cgroup::may_swap(&config.cgroup_root, settings.may_swap) {
-        tracing::warn!(%error, "the kernel does not say whether pods may swap");
     }
     let client = Client::new(channel, "kubelet");
     let name = settings.name.clone();
@@ -284,9 +281,7 @@ async fn join(config: &Config, channel: Channel, ctx: &Context) -> anyhow::Resul
         .kind::<Service>(Select::all())
         .start(ctx);
     let machine = Machine::read(&config.data_dir);
-    if let Err(error) = cgroup::make(&config.cgroup_root, &settings.reserve.limits(&machine)?) {
-        tracing::warn!(%error, "the kernel does not hold pods together to what they may have");
-    }
+    bound_pods(&mut settings, &runtime, &machine).await?;
     let mut facts = node::facts(&settings, &machine);
     facts.image_dir = runtime.image_dir().await.unwrap_or(facts.image_dir);
     let pods = config.data_dir.join("pods");
@@ -335,6 +330,24 @@ async fn join(config: &Config, channel: Channel, ctx: &Context) -> anyhow::Resul
         reserve: settings.reserve.clone(),
     };
     Ok(keep(config, settings, Arc::new(shared), drivers, cni, ctx))
+}
+
+/// Makes the cgroup of all pods, in the way that the runtime has with cgroups.
+async fn bound_pods(
+    settings: &mut node::Settings,
+    runtime: &Runtime,
+    machine: &Machine,
+) -> anyhow::Result<()> {
+    if runtime.wants_slices().await? {
+        settings.cgroup_root = cgroup::slice::named(&settings.cgroup_root);
+    }
+    if let Err(error) = cgroup::may_swap(&settings.cgroup_root, settings.may_swap) {
+        tracing::warn!(%error, "the kernel does not say whether pods may swap");
+    }
+    if let Err(error) = cgroup::make(&settings.cgroup_root, &settings.reserve.limits(machine)?) {
+        tracing::warn!(%error, "the kernel does not hold pods together to what they may have");
+    }
+    Ok(())
 }
 
 /// Starts the parts that keep a node, and returns the service that the API server calls.
@@ -403,10 +416,6 @@ async fn runtime(config: &Config) -> anyhow::Result<(Runtime, PathBuf)> {
         runtime::channel(given)
     };
     let runtime = Runtime::open(channel.clone()).await?;
-    anyhow::ensure!(
-        !runtime.wants_slices().await?,
-        "this containerd has `SystemdCgroup = true`: turn that off, or let the node run one of its own"
-    );
     if !runtime.is_containerd() {
         return Ok((runtime.clone(), cni_dir(config, &runtime).await?));
     }

@@ -84,6 +84,7 @@ impl NodeService {
             "clusterDNS": [node.cluster_dns],
             "clusterDomain": node.cluster_domain,
             "cgroupRoot": node.cgroup_root,
+            "cgroupDriver": if node.cgroup_root.ends_with(".slice") { "systemd" } else { "cgroupfs" },
             "podLogsDir": node.log_dir,
             "allowedUnsafeSysctls": node.unsafe_sysctls,
         }})

@@ -476,11 +476,20 @@ impl Runtime {
             .unwrap_or_default())
     }
 
-    /// Whether containerd has systemd make the cgroups, and so takes no paths for them.
+    /// Whether the runtime has systemd make the cgroups.
     ///
     /// # Errors
     /// When it does not answer.
     pub async fn wants_slices(&self) -> Result<bool> {
+        // containerd knows this call only since version 2.
+        if !self.is_containerd
+            && let Ok(reply) = self.runtime.clone().runtime_config(soon(Default::default())).await
+        {
+            let linux = reply.into_inner().linux;
+            return Ok(
+                linux.is_some_and(|linux| linux.cgroup_driver() == cri::CgroupDriver::Systemd)
+            );
+        }
         let config = &self.config().await?["containerd"];
         let usual = config["defaultRuntimeName"].as_str().unwrap_or_default();
         Ok(config["runtimes"][usual]["options"]["SystemdCgroup"] == true)

@@ -323,13 +323,14 @@ pub fn pod_limits(spec: &PodSpec) -> Limits {
     }
 }
 
-/// The cgroup of a pod below `root`, in cgroupfs style.
+/// The cgroup of a pod below `root`.
 #[must_use]
 pub fn cgroup(root: &str, spec: &PodSpec, uid: &str) -> String {
+    let [guaranteed, burstable, best_effort] = crate::cgroup::of_pod(root, uid);
     match qos(spec) {
-        Qos::Guaranteed => format!("/{root}/pod{uid}"),
-        Qos::Burstable => format!("/{root}/burstable/pod{uid}"),
-        Qos::BestEffort => format!("/{root}/besteffort/pod{uid}"),
+        Qos::Guaranteed => guaranteed,
+        Qos::Burstable => burstable,
+        Qos::BestEffort => best_effort,
     }
 }
 

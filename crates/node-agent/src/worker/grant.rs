@@ -77,8 +77,8 @@ impl Shared {
         let weights = [all, burstable, class(resources::cpu_shares(0))];
         let mut last = self.weights.lock();
         if *last != Some(weights) {
-            for (name, limits) in ["", "/burstable", "/besteffort"].iter().zip(&weights) {
-                cgroup::make(&format!("{root}{name}"), limits)?;
+            for (path, limits) in cgroup::classes(root).iter().zip(&weights) {
+                cgroup::make(path, limits)?;
             }
             *last = Some(weights);
         }
@@ -87,9 +87,8 @@ impl Shared {
 
     /// Ends and removes the cgroups of a pod.
     pub(crate) async fn end_cgroups(&self, uid: &str) -> std::io::Result<()> {
-        let root = &self.node.cgroup_root;
-        for class in ["", "burstable/", "besteffort/"] {
-            cgroup::end(&format!("/{root}/{class}pod{uid}")).await?;
+        for path in cgroup::of_pod(&self.node.cgroup_root, uid) {
+            cgroup::end(&path).await?;
         }
         Ok(())
     }
