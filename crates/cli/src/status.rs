@@ -85,7 +85,8 @@ async fn probe(layout: &Layout, wanted: Option<&str>) -> anyhow::Result<Option<&
         return Ok(Some("the node"));
     };
     // It may only have been ready when the cluster was stopped: an agent that answers is there.
-    let ask = StatsRequest { page: "metrics/resource".to_owned(), node: node.name };
+    let page = "metrics/resource".to_owned();
+    let ask = StatsRequest { page, node: node.name, only_cpu_and_memory: true };
     let answered = NodeClient::new(channel).stats(ask).await.is_ok();
     Ok((!answered).then_some("the node"))
 }

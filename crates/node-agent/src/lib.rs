@@ -400,6 +400,7 @@ fn keep(
     service.idle_max =
         std::time::Duration::from_secs(config.streaming_connection_idle_timeout_s.into());
     service.probed = shared.probed.clone();
+    service.volumes = Some(shared.volumes.clone());
     service
 }
 

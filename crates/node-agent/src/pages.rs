@@ -16,11 +16,12 @@ use k8s_openapi::api::authorization::v1::{
     ResourceAttributes, SubjectAccessReview, SubjectAccessReviewSpec,
 };
 use k8s_openapi::api::core::v1::Pod;
-use serde_json::json;
+use serde_json::{Value, json};
 use tonic::{Code, Status};
 
 use crate::serve::{NodeService, failed};
 use crate::stats::{self, Traffic};
+use crate::volumes::usage::file_system;
 
 const JSON: &str = "application/json";
 const TEXT: &str = "text/plain; charset=utf-8";
@@ -28,11 +29,15 @@ const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 impl NodeService {
-    /// The page at `path`, which has no slash before it, and its content type.
+    /// The page at `path`, which has no slash before it, and its content type. A `brief` summary has only processors and memory.
     ///
     /// # Errors
     /// When there is no such page, or the runtime fails.
-    pub(crate) async fn page(&self, path: &str) -> Result<(String, &'static str), Status> {
+    pub(crate) async fn page(
+        &self,
+        path: &str,
+        brief: bool,
+    ) -> Result<(String, &'static str), Status> {
         match path {
             "healthz" => Ok(("ok".to_owned(), TEXT)),
             "pods" | "runningpods" => {
@@ -47,22 +52,14 @@ impl NodeService {
                 Ok((list.to_string(), JSON))
             }
             "configz" => Ok((self.settings().to_string(), JSON)),
-            "metrics" => Ok((self.ctx.metrics.render(), OPEN_METRICS)),
-            "stats/summary" => {
-                let sample = self.sample().await?;
-                let before = self.last.lock().replace(sample.clone());
-                let (_, traffic) = self.traffic().await.unwrap_or_default();
-                let mut page = stats::summary(&self.node.name, &sample, before.as_ref(), &traffic);
-                let mut dirs = std::path::Path::new(&self.node.log_dir).ancestors();
-                if let Some(disk) = dirs.find_map(|dir| nix::sys::statvfs::statvfs(dir).ok()) {
-                    let [all, free, available] =
-                        [disk.blocks(), disk.blocks_free(), disk.blocks_available()]
-                            .map(|blocks| blocks * disk.fragment_size());
-                    page["node"]["fs"] = json!({"time": api::time::format(sample.at), "capacityBytes": all, "availableBytes": available,
-                        "usedBytes": all.saturating_sub(free), "inodes": disk.files(), "inodesFree": disk.files_free()});
-                }
-                Ok((page.to_string(), JSON))
+            "metrics" => {
+                let own = stats::kubelet_metrics(
+                    &self.cache.list::<Pod>(),
+                    &self.volume_stats(true).await,
+                );
+                Ok((own + &self.ctx.metrics.render(), OPEN_METRICS))
             }
+            "stats/summary" => Ok((self.summary(brief).await?.to_string(), JSON)),
             "metrics/probes" => Ok((self.probed.page(), METRICS)),
             "metrics/resource" => Ok((stats::resource_metrics(&self.sample().await?), METRICS)),
             "metrics/cadvisor" => {
@@ -74,8 +71,32 @@ impl NodeService {
         }
     }
 
+    async fn summary(&self, brief: bool) -> Result<Value, Status> {
+        let sample = self.sample().await?;
+        let before = self.last.lock().replace(sample.clone());
+        if brief {
+            return Ok(stats::summary(&self.node.name, &sample, before.as_ref(), &[]));
+        }
+        let (_, traffic) = self.traffic().await.unwrap_or_default();
+        let mut page = stats::summary(&self.node.name, &sample, before.as_ref(), &traffic);
+        let (volumes, time) = (self.volume_stats(false).await, api::time::format(sample.at));
+        let disk = |dir: &std::path::Path| dir.ancestors().find_map(|dir| file_system(dir, &time));
+        page["node"]["fs"] = json!(disk(self.node.log_dir.as_ref()));
+        page["node"]["runtime"] = json!({"imageFs": disk(&self.node.image_dir)});
+        for pod in page["pods"].as_array_mut().into_iter().flatten() {
+            let own = volumes.iter().filter(|(uid, _)| pod["podRef"]["uid"] == *uid);
+            pod["volume"] = own.map(|(_, stats)| stats.clone()).collect();
+        }
+        Ok(page)
+    }
+
+    async fn volume_stats(&self, only_claims: bool) -> Vec<(String, Value)> {
+        let Some(volumes) = &self.volumes else { return Vec::new() };
+        volumes.usage(self.cache.list(), only_claims).await
+    }
+
     /// What of a `KubeletConfiguration` is ours.
-    fn settings(&self) -> serde_json::Value {
+    fn settings(&self) -> Value {
         let node = &self.node;
         json!({"kubeletconfig": {
             "kind": "KubeletConfiguration",
@@ -119,12 +140,13 @@ pub(crate) async fn answer<B>(
 ) -> Response<tonic::body::Body> {
     let (head, _) = request.into_parts();
     let path = head.uri.path().trim_matches('/');
+    let brief = head.uri.query().is_some_and(|query| query.contains("only_cpu_and_memory=true"));
     let (code, text, kind) = match admit(&service.client, &service.node.name, &head, path).await {
         Err((code, text)) => (code, text, TEXT),
         Ok(()) if head.method != Method::GET => {
             (StatusCode::METHOD_NOT_ALLOWED, "405: Method Not Allowed".to_owned(), TEXT)
         }
-        Ok(()) => match service.page(path).await {
+        Ok(()) => match service.page(path, brief).await {
             Ok((text, kind)) => (StatusCode::OK, text, kind),
             Err(status) if status.code() == Code::NotFound => {
                 (StatusCode::NOT_FOUND, format!("{}\n", status.message()), TEXT)

@@ -131,10 +131,11 @@ async fn used(shared: &Shared, pods: Vec<Arc<Pod>>) -> Vec<(Pod, Used)> {
     found
 }
 
+/// What files take on a disk.
 #[derive(Clone, Copy, Debug, Default)]
-struct Size {
-    bytes: i64,
-    inodes: i64,
+pub(crate) struct Size {
+    pub(crate) bytes: i64,
+    pub(crate) inodes: i64,
 }
 
 /// The size of each directory in `dir`, by name.
@@ -146,7 +147,7 @@ fn sizes(dir: &Path) -> BTreeMap<String, Size> {
 }
 
 /// What a tree takes on a disk. What goes away meanwhile does not count, nor what is mounted there, such as memory.
-fn size(path: &Path, disk: u64) -> Size {
+pub(crate) fn size(path: &Path, disk: u64) -> Size {
     let Some(found) = fs::symlink_metadata(path).ok().filter(|found| found.dev() == disk) else {
         return Size::default();
     };

@@ -62,6 +62,7 @@ pub struct NodeService {
     commands: Arc<AtomicU64>,
     pub(crate) last: Arc<Mutex<Option<Sample>>>,
     pub(crate) probed: Arc<Probed>,
+    pub(crate) volumes: Option<crate::volumes::Volumes>,
     /// How long a session may be quiet; zero for ever.
     pub(crate) idle_max: Duration,
 }
@@ -90,6 +91,7 @@ impl NodeService {
             commands,
             last,
             probed,
+            volumes: None,
             idle_max: Duration::ZERO,
         }
     }
@@ -614,7 +616,8 @@ impl Node for NodeService {
         &self,
         request: Request<pb::StatsRequest>,
     ) -> Result<Response<pb::StatsReply>, Status> {
-        let (body, kind) = self.page(&request.into_inner().page).await?;
+        let ask = request.into_inner();
+        let (body, kind) = self.page(&ask.page, ask.only_cpu_and_memory).await?;
         Ok(Response::new(pb::StatsReply { body: body.into(), content_type: kind.to_owned() }))
     }
 }

@@ -4,8 +4,10 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::Write as _;
+use std::sync::Arc;
 
 use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 
 use crate::runtime::Usage;
@@ -131,6 +133,33 @@ pub fn resource_metrics(sample: &Sample) -> String {
     page.push_str("# HELP resource_scrape_error [STABLE] 1 if there was an error while getting ");
     page.push_str("container metrics, 0 otherwise\n# TYPE resource_scrape_error gauge\n");
     page.push_str("resource_scrape_error 0\n");
+    page
+}
+
+/// What `/metrics` has of pods and of the `VolumeStats` of their claims, under the names that the usual alerts ask for.
+#[must_use]
+pub fn kubelet_metrics(pods: &[Arc<Pod>], claims: &[(String, Value)]) -> String {
+    let phases = pods.iter().filter_map(|pod| pod.status.as_ref()?.phase.as_deref());
+    let running = phases.filter(|phase| *phase == "Running").count();
+    let mut page = format!("# TYPE kubelet_running_pods gauge\nkubelet_running_pods {running}\n");
+    let labels =
+        |of: &Value| format!("namespace={},persistentvolumeclaim={}", of["namespace"], of["name"]);
+    // Each once, however many pods have it.
+    let claims: BTreeMap<_, _> =
+        claims.iter().map(|(_, stats)| (labels(&stats["pvcRef"]), stats)).collect();
+    for (name, field) in [
+        ("available_bytes", "availableBytes"),
+        ("capacity_bytes", "capacityBytes"),
+        ("used_bytes", "usedBytes"),
+        ("inodes", "inodes"),
+        ("inodes_free", "inodesFree"),
+        ("inodes_used", "inodesUsed"),
+    ] {
+        page.push_str(&format!("# TYPE kubelet_volume_stats_{name} gauge\n"));
+        for (labels, stats) in &claims {
+            page.push_str(&format!("kubelet_volume_stats_{name}{{{labels}}} {}\n", stats[field]));
+        }
+    }
     page
 }
 
@@ -372,5 +401,13 @@ mod tests {
         assert_eq!(container["cpu"]["usageNanoCores"], 200_000_000);
         assert_eq!(page["pods"][0]["podRef"]["uid"], "u");
         assert_eq!(page["node"]["memory"]["workingSetBytes"], 40 << 10);
+    }
+
+    #[test]
+    fn a_claim_of_two_pods_is_measured_once() {
+        let stats = json!({"pvcRef": {"namespace": "n", "name": "c"}, "usedBytes": 7});
+        let page = kubelet_metrics(&[], &["a", "b"].map(|uid| (uid.to_owned(), stats.clone())));
+        let row = r#"kubelet_volume_stats_used_bytes{namespace="n",persistentvolumeclaim="c"} 7"#;
+        assert_eq!(page.matches(row).count(), 1, "{page}");
     }
 }

@@ -13,6 +13,7 @@ mod nfs;
 mod open;
 pub mod reclaim;
 mod trust;
+pub(crate) mod usage;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs;
@@ -81,6 +82,8 @@ pub struct Volumes {
     tokens: Arc<Mutex<HashMap<String, HashMap<String, Token>>>>,
     /// Volumes behind claims, by pod uid and volume: what is mounted stays, and needs no API server.
     claimed: Arc<Mutex<HashMap<String, HashMap<String, Claimed>>>>,
+    /// Held while volumes are measured: a file server that does not answer is to cost one thread.
+    measuring: Arc<tokio::sync::Mutex<()>>,
     /// Who tells of volumes that grow.
     pub(crate) events: Option<Recorder>,
 }
@@ -145,7 +148,19 @@ impl Volumes {
     ) -> Self {
         let (clock, tasks) = (ctx.clock.clone(), ctx.tasks.clone());
         let (node, tokens, claimed) = (node.to_owned(), Arc::default(), Arc::default());
-        Self { root, client, channel, drivers, node, clock, tasks, tokens, claimed, events: None }
+        Self {
+            root,
+            client,
+            channel,
+            drivers,
+            node,
+            clock,
+            tasks,
+            tokens,
+            claimed,
+            measuring: Arc::default(),
+            events: None,
+        }
     }
 
     fn say(&self, about: ObjectReference, severity: &'static str, reason: &str, text: &str) {

@@ -25,7 +25,8 @@ $page/none -> 404
 as eve $page/pods -> 403
 
 ## The summary tells of disks and traffic
-soon $page/stats/summary -> 200 {node: {fs: {}}, pods: [{cpu: {}, memory: {}, network: {}}, "..."]}
+soon $page/stats/summary -> 200 {node: {fs: {}, runtime: {imageFs: {}}},
+  pods: [{cpu: {}, memory: {}, network: {}, volume: [{name: v}, "..."]}, "..."]}
 
 ## Pods and Services answer through the API server, and that through kubectl
 GET $home/pods/a/proxy/ -> 200 hi

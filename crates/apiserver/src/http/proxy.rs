@@ -275,7 +275,8 @@ async fn relay(client: OnUpgrade, server: OnUpgrade, shutdown: CancellationToken
 /// The pages of a node that its agent has.
 async fn statistics(api: &Api, request: &Request, rest: &str) -> Result<HttpResponse, ApiError> {
     let node = request.name.split(':').next().unwrap_or_default().to_owned();
-    let ask = StatsRequest { page: rest.trim_matches('/').to_owned(), node: node.clone() };
+    let page = rest.trim_matches('/').to_owned();
+    let ask = StatsRequest { page, node: node.clone(), only_cpu_and_memory: false };
     let reply = match api.nodes.client(&node)?.stats(ask).await {
         Ok(reply) => reply.into_inner(),
         Err(status) if status.code() == tonic::Code::NotFound => {

@@ -194,7 +194,8 @@ impl Api {
     }
 
     async fn ask_node(&self, node: &str) -> Option<Reading> {
-        let ask = StatsRequest { page: "stats/summary".to_owned(), node: node.to_owned() };
+        let page = "stats/summary".to_owned();
+        let ask = StatsRequest { page, node: node.to_owned(), only_cpu_and_memory: true };
         let mut agent = self.nodes.client(node).ok()?;
         let reply = tokio::time::timeout(NODE_TIMEOUT, agent.stats(ask)).await;
         match reply {
