@@ -187,7 +187,7 @@ fn commands() -> anyhow::Result<()> {
     ensure!(failed.err == "command terminated with exit code 7\n", "{failed:?}");
 
     let pod = ironclad(&["describe", "pod", "web"])?.says("Status:           Running\n")?;
-    pod.says("Events:\n")?.says("Started container c\n")?;
+    pod.says("Events:\n")?.says("Container started\n")?;
     ironclad(&["describe", "node", "n1"])?.says("Non-terminated Pods:")?;
 
     images(&terminal).context("images")?;

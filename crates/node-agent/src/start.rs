@@ -23,6 +23,8 @@ use crate::worker::{Inbox, Shared, about};
 const CONFIG_RETRY: SignedDuration = SignedDuration::from_secs(5);
 /// How long to wait for news of an object that has been read before.
 const REREAD_TIMEOUT: Duration = Duration::from_secs(1);
+/// What the kernel takes for a host name.
+const FQDN_BYTES_MAX: usize = 64;
 const PULL_RETRY_FIRST_S: i64 = 10;
 const PULL_RETRY_MOST_S: i64 = 300;
 
@@ -119,6 +121,13 @@ impl Starter {
             ("FailedCreatePodSandBox", format!("Failed to create pod sandbox: {error}"))
         };
         let mut wish = spec::sandbox(pod, &self.shared.node, attempt);
+        let (name, length) = (&wish.hostname, wish.hostname.len());
+        if length > FQDN_BYTES_MAX && !wish.host_network {
+            return Err(no_sandbox(format!(
+                "failed to construct FQDN from pod hostname and cluster domain, FQDN {name} is too long \
+                 ({FQDN_BYTES_MAX} characters is the max, {length} characters requested)"
+            )));
+        }
         let handler = self.handler(pod).await;
         wish.handler = handler
             .map_err(|error| no_sandbox(format!("failed to get sandbox runtime: {error}")))?;
@@ -268,15 +277,13 @@ impl Starter {
             tracing::warn!(%error, container = id, "collectors will not find its log");
         }
         let where_ = about(pod, Some(&container.name));
-        let text = format!("Created container: {}", container.name);
-        shared.events.record(where_.clone(), "Normal", "Created", text);
+        shared.events.record(where_.clone(), "Normal", "Created", "Container created");
         shared
             .runtime
             .start_container(&id)
             .await
             .map_err(|error| Failure::new("RunContainerError", error.plain()))?;
-        let text = format!("Started container {}", container.name);
-        shared.events.record(where_, "Normal", "Started", text);
+        shared.events.record(where_, "Normal", "Started", "Container started");
         if role != Role::Init {
             self.post_start(pod, container, &id, &ips).await?;
         }
@@ -500,7 +507,9 @@ impl Starter {
             |image: &Image| is_open || self.had.contains(&image.id) || pulls.allows(image, &logins);
         match (present.filter(allowed), policy) {
             (Some(image), "IfNotPresent" | "Never") => {
-                let text = format!("Container image {name:?} already present on machine");
+                let text = format!(
+                    "Container image {name:?} already present on machine and can be accessed by the pod"
+                );
                 events.record(place, "Normal", "Pulled", text);
                 self.had.insert(image.id.clone());
                 return Ok(image);

@@ -70,3 +70,7 @@ soon GET pods/a/log -> 400 {message: "~waiting to start: PodInitializing"}
 POST pods {$a, spec: {$quick, containers: [{name: z, $absent}, {name: c, $absent}]}}
 soon GET pods/a -> 200 {status: {containerStatuses: [{state: {waiting: {reason: ErrImageNeverPull}}}, {}]}}
 GET pods/a -> 200 {status: {containerStatuses: [{name: c}, {name: z}]}}
+
+## A full name that is too long for the kernel is said to be
+POST pods {$a, spec: {$quick, setHostnameAsFQDN: true, subdomain: a-subdomain-with-a-name-that-goes-on-and-on, containers: [{name: c, $idle}]}}
+soon GET events -> 200 "~is too long (64 characters is the max"

@@ -6,7 +6,7 @@ mod change;
 mod conditions;
 mod containers;
 
-pub use change::{change, resized, strategic};
+pub use change::{change, resize_text, resized, strategic};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     ContainerState, ContainerStateTerminated, ContainerStatus, HostIP, Pod, PodIP, PodSpec,
@@ -363,7 +363,8 @@ mod tests {
         assert_eq!((told(false, true), told(true, false)), ("ResizeStarted", "ResizeCompleted"));
         assert_eq!((told(true, true), told(false, false)), ("", ""));
         let (_, text) = resized(&one("Always"), None, &with(true)).unwrap();
-        let want = r#"Pod resize started: {"containers":[{"name":"c","resources":{}}],"observedGeneration":3}"#;
+        let want =
+            r#"Pod resize started: {"containers":[{"name":"c","resources":{}}],"generation":3}"#;
         assert_eq!(text, want);
     }
 

@@ -14,6 +14,7 @@ use crate::pod::admit::{
 use crate::pod::evict::is_critical;
 use crate::pod::preempt::{self, victims};
 use crate::pod::resources::{Qos, qos};
+use crate::pod::status::resize_text;
 use crate::pod::{RuntimePod, resources, uid};
 use crate::pressure::Eviction;
 use crate::runtime::Error;
@@ -229,7 +230,7 @@ impl Worker {
             Err(refusal) => {
                 if refused.as_ref() != Some(&refusal) {
                     let (reason, message) = &refusal;
-                    let text = format!("Pod resize {reason}: {message}");
+                    let text = resize_text(&pod, reason, Some(message));
                     self.tell(&pod, None, "Warning", &format!("Resize{reason}"), text);
                 }
                 self.local.resize_refused = Some(refusal);
@@ -263,7 +264,8 @@ impl Worker {
             }
             Err(error) => {
                 self.local.resize_error = Some(error.message.clone());
-                self.tell(pod, Some(name), "Warning", "ResizeError", error.message.clone());
+                let text = resize_text(pod, "error", Some(&error.message));
+                self.tell(pod, None, "Warning", "ResizeError", text);
                 Err(error)
             }
         }

@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 use super::{Worker, about, find, pre_stop};
 use crate::pod::spec::signal;
 use crate::pod::sync::Why;
-use crate::pod::{Container, RuntimePod, State};
+use crate::pod::{Container, RuntimePod, State, restart_policy};
 
 /// Clients, the conformance suite among them, count on a pod being ready right after they have changed its image.
 const CHANGE_PAUSE: Duration = Duration::from_secs(1);
@@ -25,7 +25,10 @@ impl Worker {
         grace_s: i64,
         why: Why,
     ) {
+        let own = find(pod, name).and_then(|(_, container)| container.restart_policy);
+        let once = own.as_deref().or(pod.spec.as_ref().map(restart_policy)) == Some("Never");
         let text = match why {
+            Why::Liveness | Why::Startup if once => format!("Stopping container {name}"),
             Why::Ending | Why::Sandbox | Why::Anew => format!("Stopping container {name}"),
             Why::Liveness => format!("Container {name} failed liveness probe, will be restarted"),
             Why::Startup => format!("Container {name} failed startup probe, will be restarted"),

@@ -70,20 +70,29 @@ pub fn resized(
         (true, false) => ("ResizeCompleted", "completed"),
         _ => return None,
     };
-    let spec = pod.spec.as_ref()?;
+    Some((reason, resize_text(pod, verb, None)))
+}
+
+/// The text of an event about a pod's resize.
+#[must_use]
+pub fn resize_text(pod: &Pod, verb: &str, error: Option<&str>) -> String {
+    let spec = pod.spec.clone().unwrap_or_default();
     let each = |list: &[ContainerSpec]| -> Vec<Value> {
         let own = |c: &ContainerSpec| c.resources.clone().unwrap_or_default();
         let one = |c: &ContainerSpec| json!({"name": c.name, "resources": own(c)});
         list.iter().map(one).collect()
     };
     let mut summary = json!({
-        "observedGeneration": pod.metadata.generation,
+        "generation": pod.metadata.generation,
         "containers": each(&spec.containers),
     });
     if let Some(init) = &spec.init_containers {
         summary["initContainers"] = Value::from(each(init));
     }
-    Some((reason, format!("Pod resize {verb}: {summary}")))
+    if let Some(error) = error {
+        summary["error"] = json!(error);
+    }
+    format!("Pod resize {verb}: {summary}")
 }
 
 #[cfg(test)]
