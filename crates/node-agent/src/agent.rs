@@ -12,6 +12,7 @@ use futures::StreamExt;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use tokio::sync::Notify;
 
+use crate::image_gc::of_node;
 use crate::pod::uid;
 use crate::pressure;
 use crate::reserve::Pressure;
@@ -28,6 +29,25 @@ const SERVER_WAIT: Duration = Duration::from_secs(3);
 const RETRY_FIRST: Duration = Duration::from_millis(100);
 const RETRY_MOST: Duration = Duration::from_secs(10);
 
+/// Records as events that the agent starts, and how the node's conditions change.
+fn tell_of_node(shared: &Shared) {
+    let (events, name) = (shared.events.clone(), shared.node.name.clone());
+    events.record(of_node(&name), "Normal", "Starting", "Starting kubelet.");
+    let reasons = |node: Option<&Node>| -> Vec<String> {
+        let all = node.and_then(|node| node.status.as_ref()?.conditions.as_ref());
+        let own =
+            all.into_iter().flatten().filter_map(|c| c.reason.as_ref()?.strip_prefix("Kubelet"));
+        own.map(|reason| format!("Node{reason}")).collect()
+    };
+    shared.cache.on_change::<Node>(move |change| {
+        let before = reasons(change.old_as());
+        for reason in reasons(change.new_as()).iter().filter(|now| !before.contains(now)) {
+            let text = format!("Node {name} status is now: {reason}");
+            events.record(of_node(&name), "Normal", reason, text);
+        }
+    });
+}
+
 /// The workers of a node.
 pub(crate) struct Agent {
     shared: Arc<Shared>,
@@ -39,6 +59,7 @@ impl Agent {
     /// Starts the agent as parts of `ctx`. Nothing is done to any pod but the static ones before the API
     /// server has told of all of them once.
     pub(crate) fn start(shared: Arc<Shared>, data_dir: &Path, ctx: &Context) {
+        tell_of_node(&shared);
         let agent = Arc::new(Self { shared, changed: Arc::default() });
         let (own, changed) = (agent.clone(), agent.changed.clone());
         agent.shared.cache.on_change::<Pod>(move |_| changed.notify_one());

@@ -179,7 +179,7 @@ pub(crate) async fn keep(shared: Arc<Shared>) {
 }
 
 /// The node as its events name it: upstream has no uid for it, and takes its name.
-fn of_node(name: &str) -> ObjectReference {
+pub(crate) fn of_node(name: &str) -> ObjectReference {
     ObjectReference {
         kind: Some("Node".to_owned()),
         uid: Some(name.to_owned()),

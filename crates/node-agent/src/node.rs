@@ -36,6 +36,8 @@ use crate::reserve::Reserve;
 use crate::runtime::{Health, Image, Runtime};
 use crate::volumes::Volumes;
 
+/// Says that volumes are attached for the node, not by it.
+const ATTACHED_BY_CONTROLLER: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
 const LEASE_NAMESPACE: &str = "kube-node-lease";
 const LEASE_SECONDS: i32 = 40;
 const LEASE_PERIOD: Duration = Duration::from_secs(10);
@@ -154,6 +156,7 @@ pub fn node(settings: &Settings, machine: &Machine, seen: &Seen, now: Timestamp)
         metadata: ObjectMeta {
             name: Some(settings.name.clone()),
             labels: Some(labels(settings)),
+            annotations: Some([(ATTACHED_BY_CONTROLLER.to_owned(), "true".to_owned())].into()),
             ..Default::default()
         },
         spec: Some(NodeSpec { taints, ..Default::default() }),

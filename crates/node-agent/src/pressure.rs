@@ -10,6 +10,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::cgroup;
+use crate::image_gc::of_node;
 use crate::machine::Machine;
 use crate::pod::evict::{Short, Used, excess, is_critical, is_limited, victim};
 use crate::pod::{resources, spec, uid};
@@ -40,6 +41,10 @@ pub(crate) async fn look(
     pressure: &mut Pressure,
 ) -> Vec<Eviction> {
     let mut short = lack(shared, data_dir, pressure).await;
+    if let Some(lack) = short {
+        let text = format!("Attempting to reclaim {}", lack.short.resource());
+        shared.events.record(of_node(&shared.node.name), "Warning", "EvictionThresholdMet", text);
+    }
     if short.is_some_and(|lack| lack.short.condition() == Short::Disk.condition()) {
         // Images can be had again: they go before any pod does.
         match shared.images.free(shared, i64::MAX).await {

@@ -74,3 +74,6 @@ GET pods/a -> 200 {status: {containerStatuses: [{name: c}, {name: z}]}}
 ## A full name that is too long for the kernel is said to be
 POST pods {$a, spec: {$quick, setHostnameAsFQDN: true, subdomain: a-subdomain-with-a-name-that-goes-on-and-on, containers: [{name: c, $idle}]}}
 soon GET events -> 200 "~is too long (64 characters is the max"
+
+## The node tells how it fares
+soon GET /api/v1/events?fieldSelector=involvedObject.name=n1 -> 200 ["~Starting kubelet.", "~Node n1 status is now: NodeReady", "..."]
