@@ -237,7 +237,6 @@ impl Worker {
             self.tell(&pod, None, "Normal", "DeadlineExceeded", text);
         }
         self.hear_of_changes(&pod);
-        self.hold_pulls(&pod, now);
         self.tell_of_crashes(&pod, &seen, now);
         let outcome = sync(&pod, &seen, &self.local, now);
         if outcome.is_over {
@@ -247,6 +246,8 @@ impl Worker {
             self.rebound(&pod);
         }
         self.report(&pod, &seen, now);
+        // After the report, which so says ErrImagePull once; its echo brings the next round.
+        self.hold_pulls(&pod, now);
         let running = pod.metadata.deletion_timestamp.is_none() && self.local.evicted.is_none();
         self.probes.follow(&pod, &seen, running);
         if outcome.steps.is_empty() || (self.finished && outcome.steps == [Step::Finish]) {
