@@ -252,6 +252,8 @@ impl Starter {
         let env = environment(pod, container, &shared.node, &sources)?;
         let mut wish = spec::container(pod, container, &shared.node, attempt, &image.user)?;
         shared.pins.place(uid(pod), &container.name, &mut wish.limits);
+        // For want of memory a container ends as a whole, rather than go on without one of its processes.
+        wish.limits.unified.extend(crate::cgroup::is_v2().then_some(("memory.oom.group", 1)));
         wish.image_id = image.id;
         wish.target_id = target_id;
         let words = |list: Option<&Vec<String>>| {

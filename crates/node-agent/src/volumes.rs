@@ -407,7 +407,7 @@ impl Volumes {
             })?;
             mounts.push(Mount {
                 host_path: path.to_string_lossy().into_owned(),
-                container_path: wanted.mount_path.clone(),
+                container_path: Path::new("/").join(&wanted.mount_path).display().to_string(),
                 read_only: only_read || wanted.read_only == Some(true),
                 relabel: !image && volume.is_some_and(|v| v.host_path.is_none() && v.nfs.is_none()),
                 recursive: recursive(wanted, node).map_err(failed)?,

@@ -160,21 +160,24 @@ pub fn limits(spec: &PodSpec, container: &Container, node_memory: i64) -> Limits
     let whole = of_pod(spec).and_then(|(_, limits)| limits);
     let limit = |name: &str| quantity(limits, name).or_else(|| quantity(whole, name));
     let cpu_limit = limit("cpu").map(Quantity::milli_value);
-    let own_limit = quantity(limits, "cpu").map(Quantity::milli_value);
-    let cpu = quantity(requests, "cpu").map(Quantity::milli_value).or(own_limit);
+    let cpu = quantity(requests, "cpu").map(Quantity::milli_value).or(cpu_limit);
     let memory = quantity(requests, "memory").or_else(|| quantity(limits, "memory"));
     let memory = memory.map_or(0, Quantity::value);
     // A sidecar is not the first of its pod to be killed.
     let asked = |c: &Container| quantity(parts(c).0, "memory").map_or(0, Quantity::value);
     let is_sidecar = super::init_role(container) == Role::Sidecar;
     let least = spec.containers.iter().map(asked).min().filter(|_| is_sidecar).unwrap_or(0);
+    // What the pod asks for beyond its containers counts for each alike.
+    let of_all = quantity(of_pod(spec).and_then(|(requests, _)| requests), "memory");
+    let spare = of_all.map_or(0, |all| (all.value() - busiest(spec, asked)).max(0));
+    let share = spare / i64::try_from(containers(spec).count().max(1)).unwrap_or(1);
     Limits {
         cpu_period_us: if cpu_limit.is_some() { CPU_PERIOD_US } else { 0 },
         cpu_quota_us: cpu_limit.map_or(0, cpu_quota),
         cpu_shares: cpu_shares(cpu.unwrap_or(0)),
         memory_bytes: limit("memory").map_or(0, Quantity::value),
         memory_request_bytes: memory,
-        oom_score_adj: oom_score_adj(spec, memory.max(least), node_memory),
+        oom_score_adj: oom_score_adj(spec, memory.max(least).saturating_add(share), node_memory),
         ..Limits::default()
     }
 }
@@ -234,13 +237,14 @@ pub fn binary(bytes: i64) -> String {
     format!("{number}{unit}")
 }
 
-/// How much a container may have in huge pages of each of these sizes: nothing that it does not ask for.
+/// How much a container may have in huge pages of each of these sizes: nothing that neither it nor its pod asks for.
 #[must_use]
-pub fn huge_pages(container: &Container, sizes: &[i64]) -> Vec<(String, u64)> {
-    let limits = parts(container).1;
+pub fn huge_pages(spec: &PodSpec, container: &Container, sizes: &[i64]) -> Vec<(String, u64)> {
+    let (own, whole) = (parts(container).1, of_pod(spec).and_then(|(_, limits)| limits));
     let of = |size: &i64| {
         let size = binary(*size);
-        let limit = quantity(limits, &format!("hugepages-{size}")).map_or(0, Quantity::value);
+        let name = format!("hugepages-{size}");
+        let limit = quantity(own, &name).or(quantity(whole, &name)).map_or(0, Quantity::value);
         (size.replace('i', "B"), u64::try_from(limit).unwrap_or(0))
     };
     sizes.iter().map(of).collect()
@@ -398,7 +402,7 @@ mod tests {
     #[test]
     fn huge_pages_are_had_only_where_they_are_asked_for() {
         let spec = spec(&[], &[("hugepages-2Mi", "100Mi"), ("memory", "1Gi")]);
-        let found = huge_pages(&spec.containers[0], &[2 << 20, 1 << 30]);
+        let found = huge_pages(&spec, &spec.containers[0], &[2 << 20, 1 << 30]);
         assert_eq!(found, [("2MB".to_owned(), 100 << 20), ("1GB".to_owned(), 0)]);
         assert_eq!([0, 1000, 64 << 10, 3 << 30].map(binary), ["0", "1000", "64Ki", "3Gi"]);
     }
@@ -415,7 +419,7 @@ mod tests {
             (100_000, 1024, 1 << 30)
         );
         let own = limits(&pod, &pod.containers[0], 8 << 30);
-        assert_eq!((own.cpu_quota_us, own.cpu_shares, own.memory_bytes), (100_000, 2, 1 << 20));
+        assert_eq!((own.cpu_quota_us, own.cpu_shares, own.memory_bytes), (100_000, 1024, 1 << 20));
     }
 
     #[test]
@@ -446,5 +450,14 @@ mod tests {
             .extend(spec(&[("cpu", "400m"), ("memory", "1Mi")], &[("cpu", "1")]).containers);
         let want = spec(&[("cpu", "1"), ("memory", "1025Mi")], &[("cpu", "2")]);
         assert_eq!(Some(total(&pod)), want.containers[0].resources);
+    }
+
+    #[test]
+    fn containers_share_what_only_their_pod_asks_for() {
+        let mut pod = spec(&[], &[]);
+        pod.resources =
+            spec(&[("memory", "1Gi")], &[("hugepages-2Mi", "4Mi")]).containers.remove(0).resources;
+        assert_eq!(limits(&pod, &pod.containers[0], 8 << 30).oom_score_adj, 875);
+        assert_eq!(huge_pages(&pod, &pod.containers[0], &[2 << 20])[0].1, 4 << 20);
     }
 }

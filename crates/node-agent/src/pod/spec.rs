@@ -484,7 +484,7 @@ pub fn container(
         stdin_once: container.stdin_once.unwrap_or(false),
         tty: container.tty.unwrap_or(false),
         limits: Limits {
-            huge_pages: resources::huge_pages(container, &node.page_sizes),
+            huge_pages: resources::huge_pages(&spec, container, &node.page_sizes),
             ..resources::granted(&spec, container, node)
         },
         security: security(pod, &spec, container, image_user)?,
