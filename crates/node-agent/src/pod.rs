@@ -24,7 +24,9 @@ pub mod topology;
 use std::collections::{BTreeMap, HashMap};
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod, PodSpec, ResourceStatus};
+use k8s_openapi::api::core::v1::{
+    Container as ContainerSpec, LinuxContainerUser, Pod, PodSpec, ResourceStatus,
+};
 
 /// What the runtime has of one pod.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -126,6 +128,8 @@ pub struct Container {
     pub termination_file: String,
     /// `File` or `FallbackToLogsOnError`.
     pub termination_policy: String,
+    /// Whom its process began as, where the runtime says so.
+    pub user: Option<LinuxContainerUser>,
 }
 
 /// How the process of a container has ended.

@@ -298,6 +298,7 @@ mod tests {
             log_path: String::new(),
             termination_file: String::new(),
             termination_policy: String::new(),
+            user: None,
         }
     }
 
@@ -570,5 +571,13 @@ mod tests {
         let new = PodStatus { phase: Some("Running".into()), ..Default::default() };
         let patch = change(Some(&old), &new).unwrap();
         assert_eq!(patch, json!({"status": {"phase": "Running", "reason": null}}));
+    }
+
+    #[test]
+    fn the_user_of_a_container_is_passed_on() {
+        let (mut run, user) = (run("c", 0, State::Running, 0), json!({"uid": 7, "gid": 8}));
+        run.user = serde_json::from_value(user.clone()).unwrap();
+        let status = json!(of(&one("Always"), &seen(vec![run]), &Local::default()));
+        assert_eq!(status["containerStatuses"][0]["user"]["linux"], user);
     }
 }

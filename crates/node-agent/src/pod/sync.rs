@@ -508,6 +508,7 @@ mod tests {
             log_path: String::new(),
             termination_file: String::new(),
             termination_policy: String::new(),
+            user: None,
         }
     }
 

@@ -5,6 +5,7 @@
 use std::collections::HashMap;
 
 use jiff::Timestamp;
+use k8s_openapi::api::core::v1::LinuxContainerUser;
 use wire::cri;
 
 use super::{Image, Usage};
@@ -64,6 +65,11 @@ pub(super) fn container(status: cri::ContainerStatus) -> Container {
         reason: status.reason,
         message: status.message,
         log_path: status.log_path,
+        user: status.user.and_then(|user| user.linux).map(|user| LinuxContainerUser {
+            uid: user.uid,
+            gid: user.gid,
+            supplemental_groups: Some(user.supplemental_groups),
+        }),
     }
 }
 

@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     Container as ContainerSpec, ContainerState, ContainerStateRunning, ContainerStateTerminated,
-    ContainerStateWaiting, ContainerStatus, VolumeMountStatus,
+    ContainerStateWaiting, ContainerStatus, ContainerUser, VolumeMountStatus,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
@@ -47,7 +47,9 @@ impl Look<'_> {
             allocated_resources_status: self.local.health.get(&container.name).cloned(),
             volume_mounts: mounts(container, self.node),
             stop_signal: Some(stop_signal(container).to_owned()).filter(|name| !name.is_empty()),
-            ..ContainerStatus::default()
+            user: latest
+                .and_then(|run| run.user.clone())
+                .map(|user| ContainerUser { linux: Some(user) }),
         }
     }
 
