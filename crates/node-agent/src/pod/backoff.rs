@@ -7,6 +7,12 @@ const MOST_S: i64 = 300;
 /// A container that ran this long has earned a fresh start.
 const FORGOTTEN_AFTER_S: i64 = 600;
 
+/// Whether so much is left of a back-off. More than any is long comes of a clock that was set back.
+#[must_use]
+pub fn is_wait(left: &SignedDuration) -> bool {
+    left.is_positive() && left.as_secs() <= MOST_S
+}
+
 /// The back-off of one container.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Backoff {
@@ -27,7 +33,7 @@ impl Backoff {
             return None;
         }
         let left = SignedDuration::from_secs(self.wait_s) - now.duration_since(finished);
-        left.is_positive().then_some(left)
+        Some(left).filter(is_wait)
     }
 
     /// The container, which ended at `finished`, is started again now.

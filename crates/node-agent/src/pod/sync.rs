@@ -4,6 +4,7 @@
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod, PodSpec};
 
+use super::backoff::is_wait;
 use super::resources::limits;
 use super::restart::{Anew, finished, restarts};
 use super::spec::{fingerprint, grace_s};
@@ -429,7 +430,7 @@ impl Progress<'_> {
             return;
         }
         let held = self.local.not_before.get(&container.name);
-        if let Some(wait) = held.map(|at| at.duration_since(self.now)).filter(|w| w.is_positive()) {
+        if let Some(wait) = held.map(|at| at.duration_since(self.now)).filter(is_wait) {
             return self.outcome.soonest(wait);
         }
         let cause = self.anew.cause.filter(|cause| cause.name == container.name);
@@ -744,5 +745,15 @@ mod tests {
             steps(&pod(&[], &["x"], "Never"), &made, &Local::default()),
             "remove x-0, start x 0"
         );
+    }
+
+    #[test]
+    fn a_clock_that_is_set_back_prolongs_no_back_off() {
+        let mut local = Local::default();
+        local.backoff.entry("x".into()).or_default().restarted(at(5), at(5));
+        local.not_before.insert("x".into(), at(15));
+        let runs = seen(vec![run("x", State::Exited, 1, 1)]);
+        let outcome = sync(&pod(&[], &["x"], "Always"), &runs, &local, at(-86_400));
+        assert!(matches!(outcome.steps[..], [Step::Start { .. }]), "{outcome:?}");
     }
 }
