@@ -73,3 +73,12 @@ let held {state: {waiting: {reason: CreateContainerConfigError}}}
 soon GET pods/a -> 200 {status: {containerStatuses: [$held, $held]}}
 PATCH pods/a {metadata: {annotations: {p: link}}}
 soon $in 'cat /v/f' -> 0 hi
+
+## A pod whose files cannot be written says so, and goes on when they can
+POST pods {$a, spec: {$quick, automountServiceAccountToken: false, containers: [{name: c, $idle}]}} -> 201 {metadata: {uid: "=>uid"}}
+soon GET pods/a -> 200 $ready
+RUN mount -o bind,ro $dir/node/pods/$uid $dir/node/pods/$uid
+STRATEGIC pods/a {spec: {containers: [{name: c, image: "docker.io/library/sh:1"}]}}
+soon GET events -> 200 "~Read-only file system"
+RUN umount -l $dir/node/pods/$uid
+soon GET pods/a -> 200 {status: {containerStatuses: [{restartCount: 1, ready: true}]}}
