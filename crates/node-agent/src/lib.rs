@@ -244,15 +244,15 @@ async fn end_pods(config: &Config) -> anyhow::Result<()> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
         Err(error) => return Err(error).context("list pods"),
     };
-    let root = &config.cgroup_root;
+    // The runtime may be gone that knew which.
+    let roots = [config.cgroup_root.clone(), cgroup::slice::named(&config.cgroup_root)];
     for uid in pods {
         log_links::remove(&config.logs(), &uid).context("remove logs")?;
-        for class in ["", "burstable/", "besteffort/"] {
-            let path = format!("/{root}/{class}pod{uid}");
+        for path in roots.iter().flat_map(|root| cgroup::of_pod(root, &uid)) {
             cgroup::end(&path).await.with_context(|| path.clone())?;
         }
     }
-    Ok(cgroup::prune(&format!("/{root}"))?)
+    Ok(roots.iter().try_for_each(|root| cgroup::prune(root))?)
 }
 
 /// Starts the agent over `channel` as parts of `ctx`, and returns the service that the API server
@@ -271,13 +271,10 @@ pub fn start<'a>(
 async fn join(config: &Config, channel: Channel, ctx: &Context) -> anyhow::Result<NodeService> {
     std::fs::create_dir_all(&config.data_dir)
         .with_context(|| format!("create {}", config.data_dir.display()))?;
-    let settings = config.settings()?;
+    let mut settings = config.settings()?;
     let (runtime, cni) = runtime(config).await?;
     if config.containerd_address.is_empty() {
         ctx.tasks.part("containerd", private_containerd(config).keep(ctx.clone()));
-    }
-    if let Err(error) = cgroup::may_swap(&config.cgroup_root, settings.may_swap) {
-        tracing::warn!(%error, "the kernel does not say whether pods may swap");
     }
     let client = Client::new(channel, "kubelet");
     let name = settings.name.clone();
@@ -287,10 +284,9 @@ async fn join(config: &Config, channel: Channel, ctx: &Context) -> anyhow::Resul
         .kind::<Service>(Select::all())
         .start(ctx);
     let machine = Machine::read(&config.data_dir);
-    if let Err(error) = cgroup::make(&config.cgroup_root, &settings.reserve.limits(&machine)?) {
-        tracing::warn!(%error, "the kernel does not hold pods together to what they may have");
-    }
-    let facts = node::facts(&settings, &machine);
+    bound_pods(&mut settings, &runtime, &machine).await?;
+    let mut facts = node::facts(&settings, &machine);
+    facts.image_dir = runtime.image_dir().await.unwrap_or(facts.image_dir);
     let pods = config.data_dir.join("pods");
     // Secrets below it are open to whoever a container runs as. They are not for users of the machine.
     std::fs::create_dir_all(&pods)
@@ -324,6 +320,7 @@ async fn join(config: &Config, channel: Channel, ctx: &Context) -> anyhow::Resul
         node: facts,
         owners: Mutex::new(HashMap::new()),
         inboxes: Mutex::default(),
+        watches: Mutex::default(),
         forgotten: Mutex::default(),
         weights: Mutex::default(),
         admitted: Mutex::default(),
@@ -336,6 +333,24 @@ async fn join(config: &Config, channel: Channel, ctx: &Context) -> anyhow::Resul
         reserve: settings.reserve.clone(),
     };
     Ok(keep(config, settings, Arc::new(shared), drivers, cni, ctx))
+}
+
+/// Makes the cgroup of all pods, in the way that the runtime has with cgroups.
+async fn bound_pods(
+    settings: &mut node::Settings,
+    runtime: &Runtime,
+    machine: &Machine,
+) -> anyhow::Result<()> {
+    if runtime.wants_slices().await? {
+        settings.cgroup_root = cgroup::slice::named(&settings.cgroup_root);
+    }
+    if let Err(error) = cgroup::may_swap(&settings.cgroup_root, settings.may_swap) {
+        tracing::warn!(%error, "the kernel does not say whether pods may swap");
+    }
+    if let Err(error) = cgroup::make(&settings.cgroup_root, &settings.reserve.limits(machine)?) {
+        tracing::warn!(%error, "the kernel does not hold pods together to what they may have");
+    }
+    Ok(())
 }
 
 /// Starts the parts that keep a node, and returns the service that the API server calls.
@@ -351,7 +366,7 @@ fn keep(
         (shared.runtime.clone(), shared.client.clone(), shared.cache.clone());
     let (node, dir) = (settings.name.clone(), config.data_dir.clone());
     Agent::start(shared.clone(), &dir, ctx);
-    ctx.tasks.endless("images", image_gc::keep(shared.clone(), dir.clone()));
+    ctx.tasks.endless("images", image_gc::keep(shared.clone()));
     ctx.tasks.part("device plugins", shared.devices.clone().run(ctx.clone()));
     ctx.tasks.part("news of plugins", shared.clone().tell_of_plugins());
     ctx.tasks.part("claims", shared.claims.clone().run(ctx.clone()));
@@ -388,6 +403,7 @@ fn keep(
     service.idle_max =
         std::time::Duration::from_secs(config.streaming_connection_idle_timeout_s.into());
     service.probed = shared.probed.clone();
+    service.volumes = Some(shared.volumes.clone());
     service
 }
 
@@ -404,10 +420,6 @@ async fn runtime(config: &Config) -> anyhow::Result<(Runtime, PathBuf)> {
         runtime::channel(given)
     };
     let runtime = Runtime::open(channel.clone()).await?;
-    anyhow::ensure!(
-        !runtime.wants_slices().await?,
-        "this containerd has `SystemdCgroup = true`: turn that off, or let the node run one of its own"
-    );
     if !runtime.is_containerd() {
         return Ok((runtime.clone(), cni_dir(config, &runtime).await?));
     }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::cgroup;
+use crate::image_gc::of_node;
 use crate::machine::Machine;
 use crate::pod::evict::{Short, Used, excess, is_critical, is_limited, victim};
 use crate::pod::{resources, spec, uid};
@@ -40,7 +41,11 @@ pub(crate) async fn look(
     pressure: &mut Pressure,
 ) -> Vec<Eviction> {
     let mut short = lack(shared, data_dir, pressure).await;
-    if matches!(short, Some(Lack { short: Short::Disk | Short::Inodes, .. })) {
+    if let Some(lack) = short {
+        let text = format!("Attempting to reclaim {}", lack.short.resource());
+        shared.events.record(of_node(&shared.node.name), "Warning", "EvictionThresholdMet", text);
+    }
+    if short.is_some_and(|lack| lack.short.condition() == Short::Disk.condition()) {
         // Images can be had again: they go before any pod does.
         match shared.images.free(shared, i64::MAX).await {
             Ok(0) => {}
@@ -80,12 +85,13 @@ fn evicted(pod: &Pod, text: String, grace_s: Option<i64>, disrupted: bool) -> Ev
 
 /// What the machine runs short of first; all of it becomes known.
 async fn lack(shared: &Shared, data_dir: &Path, pressure: &mut Pressure) -> Option<Lack> {
-    let dir = data_dir.to_owned();
-    let mut machine = shared.ctx.tasks.blocking(move || Machine::read(&dir)).await.ok()?;
+    let dirs = [data_dir.to_owned(), shared.node.image_dir.clone()];
+    let read = shared.ctx.tasks.blocking(move || dirs.map(|dir| Machine::read(&dir)));
+    let [mut machine, images] = read.await.ok()?;
     // Where memory is reserved, pods come to their own limit first.
     let left = cgroup::memory_left(&shared.node.cgroup_root);
     machine.available_bytes = machine.available_bytes.min(left.unwrap_or(i64::MAX));
-    let lacks = pressure.observe(&shared.reserve, &machine, shared.ctx.clock.monotonic());
+    let lacks = pressure.observe(&shared.reserve, &machine, &images, shared.ctx.clock.monotonic());
     let lasting = pressure.lasting();
     shared.short.send_if_modified(|short| {
         *short != lasting && {
@@ -130,10 +136,11 @@ async fn used(shared: &Shared, pods: Vec<Arc<Pod>>) -> Vec<(Pod, Used)> {
     found
 }
 
+/// What files take on a disk.
 #[derive(Clone, Copy, Debug, Default)]
-struct Size {
-    bytes: i64,
-    inodes: i64,
+pub(crate) struct Size {
+    pub(crate) bytes: i64,
+    pub(crate) inodes: i64,
 }
 
 /// The size of each directory in `dir`, by name.
@@ -145,7 +152,7 @@ fn sizes(dir: &Path) -> BTreeMap<String, Size> {
 }
 
 /// What a tree takes on a disk. What goes away meanwhile does not count, nor what is mounted there, such as memory.
-fn size(path: &Path, disk: u64) -> Size {
+pub(crate) fn size(path: &Path, disk: u64) -> Size {
     let Some(found) = fs::symlink_metadata(path).ok().filter(|found| found.dev() == disk) else {
         return Size::default();
     };

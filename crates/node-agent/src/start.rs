@@ -18,11 +18,13 @@ use crate::pod::spec::{self, Mount, SandboxWish};
 use crate::pod::{Role, Waiting, host_network, namespace, uid};
 use crate::runtime::Image;
 use crate::volumes::env_files;
-use crate::worker::{Shared, about};
+use crate::worker::{Inbox, Shared, about};
 
 const CONFIG_RETRY: SignedDuration = SignedDuration::from_secs(5);
 /// How long to wait for news of an object that has been read before.
 const REREAD_TIMEOUT: Duration = Duration::from_secs(1);
+/// What the kernel takes for a host name.
+const FQDN_BYTES_MAX: usize = 64;
 const PULL_RETRY_FIRST_S: i64 = 10;
 const PULL_RETRY_MOST_S: i64 = 300;
 
@@ -71,6 +73,7 @@ pub(crate) struct Starter {
     /// Ids of the images that the pod was given.
     had: BTreeSet<String>,
     shared: Arc<Shared>,
+    inbox: Arc<Inbox>,
     /// Failed pulls in a row, by image.
     pulls: BTreeMap<String, u32>,
     config_maps: Known<ConfigMap>,
@@ -103,9 +106,9 @@ fn no_user_namespaces(handler: &str) -> String {
 type Known<T> = Mutex<BTreeMap<String, T>>;
 
 impl Starter {
-    pub(crate) fn new(shared: Arc<Shared>) -> Self {
+    pub(crate) fn new(shared: Arc<Shared>, inbox: Arc<Inbox>) -> Self {
         let (config_maps, secrets) = (Known::default(), Known::default());
-        Self { shared, pulls: BTreeMap::new(), had: BTreeSet::new(), config_maps, secrets }
+        Self { shared, inbox, pulls: BTreeMap::new(), had: BTreeSet::new(), config_maps, secrets }
     }
 
     /// Makes a pod's sandbox; reason and text of an event where that fails.
@@ -118,6 +121,13 @@ impl Starter {
             ("FailedCreatePodSandBox", format!("Failed to create pod sandbox: {error}"))
         };
         let mut wish = spec::sandbox(pod, &self.shared.node, attempt);
+        let (name, length) = (&wish.hostname, wish.hostname.len());
+        if length > FQDN_BYTES_MAX && !wish.host_network {
+            return Err(no_sandbox(format!(
+                "failed to construct FQDN from pod hostname and cluster domain, FQDN {name} is too long \
+                 ({FQDN_BYTES_MAX} characters is the max, {length} characters requested)"
+            )));
+        }
         let handler = self.handler(pod).await;
         wish.handler = handler
             .map_err(|error| no_sandbox(format!("failed to get sandbox runtime: {error}")))?;
@@ -212,7 +222,10 @@ impl Starter {
                 Ok(None)
             }
             Ok(Err(error)) if error.is_forbidden() || old.is_none() => Err(error.to_string()),
-            Ok(Err(_)) | Err(_) => Ok(old),
+            Ok(Err(_)) | Err(_) => {
+                self.inbox.stale.store(true, std::sync::atomic::Ordering::SeqCst);
+                Ok(old)
+            }
         }
     }
 
@@ -239,6 +252,8 @@ impl Starter {
         let env = environment(pod, container, &shared.node, &sources)?;
         let mut wish = spec::container(pod, container, &shared.node, attempt, &image.user)?;
         shared.pins.place(uid(pod), &container.name, &mut wish.limits);
+        // For want of memory a container ends as a whole, rather than go on without one of its processes.
+        wish.limits.unified.extend(crate::cgroup::is_v2().then_some(("memory.oom.group", 1)));
         wish.image_id = image.id;
         wish.target_id = target_id;
         let words = |list: Option<&Vec<String>>| {
@@ -264,15 +279,13 @@ impl Starter {
             tracing::warn!(%error, container = id, "collectors will not find its log");
         }
         let where_ = about(pod, Some(&container.name));
-        let text = format!("Created container: {}", container.name);
-        shared.events.record(where_.clone(), "Normal", "Created", text);
+        shared.events.record(where_.clone(), "Normal", "Created", "Container created");
         shared
             .runtime
             .start_container(&id)
             .await
             .map_err(|error| Failure::new("RunContainerError", error.plain()))?;
-        let text = format!("Started container {}", container.name);
-        shared.events.record(where_, "Normal", "Started", text);
+        shared.events.record(where_, "Normal", "Started", "Container started");
         if role != Role::Init {
             self.post_start(pod, container, &id, &ips).await?;
         }
@@ -496,7 +509,9 @@ impl Starter {
             |image: &Image| is_open || self.had.contains(&image.id) || pulls.allows(image, &logins);
         match (present.filter(allowed), policy) {
             (Some(image), "IfNotPresent" | "Never") => {
-                let text = format!("Container image {name:?} already present on machine");
+                let text = format!(
+                    "Container image {name:?} already present on machine and can be accessed by the pod"
+                );
                 events.record(place, "Normal", "Pulled", text);
                 self.had.insert(image.id.clone());
                 return Ok(image);

@@ -13,6 +13,7 @@ mod nfs;
 mod open;
 pub mod reclaim;
 mod trust;
+pub(crate) mod usage;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs;
@@ -81,17 +82,26 @@ pub struct Volumes {
     tokens: Arc<Mutex<HashMap<String, HashMap<String, Token>>>>,
     /// Volumes behind claims, by pod uid and volume: what is mounted stays, and needs no API server.
     claimed: Arc<Mutex<HashMap<String, HashMap<String, Claimed>>>>,
+    /// Held while volumes are measured: a file server that does not answer is to cost one thread.
+    measuring: Arc<tokio::sync::Mutex<()>>,
     /// Who tells of volumes that grow.
     pub(crate) events: Option<Recorder>,
 }
 
-/// The ConfigMaps and Secrets a pod refers to anywhere, optional or not.
+/// The ConfigMaps and Secrets that a pod's variables and volumes refer to, optional or not.
 #[must_use]
 pub fn needs(pod: &Pod) -> (BTreeSet<String>, BTreeSet<String>) {
-    let env::Needs { mut config_maps, mut secrets } = env::needs(pod);
-    let Some(spec) = &pod.spec else { return (config_maps, secrets) };
-    secrets.extend(spec.image_pull_secrets.iter().flatten().map(|r| r.name.clone()));
-    for volume in spec.volumes.iter().flatten() {
+    let ((mut config_maps, mut secrets), of_env) = (mounted(pod), env::needs(pod));
+    config_maps.extend(of_env.config_maps);
+    secrets.extend(of_env.secrets);
+    (config_maps, secrets)
+}
+
+/// Those of them that its volumes are made from.
+#[must_use]
+pub fn mounted(pod: &Pod) -> (BTreeSet<String>, BTreeSet<String>) {
+    let (mut config_maps, mut secrets) = (BTreeSet::new(), BTreeSet::new());
+    for volume in pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()) {
         config_maps.extend(volume.config_map.iter().map(|v| v.name.clone()));
         secrets.extend(volume.secret.iter().filter_map(|v| v.secret_name.clone()));
         for source in volume.projected.iter().flat_map(|p| p.sources.iter().flatten()) {
@@ -105,9 +115,15 @@ pub fn needs(pod: &Pod) -> (BTreeSet<String>, BTreeSet<String>) {
 /// Whether a pod has volumes that follow changes in the cluster.
 #[must_use]
 pub fn changes(pod: &Pod) -> bool {
+    is_polled(pod) || pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()).any(is_given)
+}
+
+/// Whether it has some of whose changes no watch tells: claims that grow, drivers that publish anew, trust bundles.
+#[must_use]
+pub fn is_polled(pod: &Pod) -> bool {
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
     let claims = |v: &Volume| v.persistent_volume_claim.is_some() || v.ephemeral.is_some();
-    volumes.into_iter().any(|volume| is_given(volume) || volume.csi.is_some() || claims(volume))
+    volumes.into_iter().any(|v| v.csi.is_some() || claims(v) || fill::bundles(v).next().is_some())
 }
 
 /// Whether a volume's files come from the cluster; such volumes are mounted read-only.
@@ -132,7 +148,19 @@ impl Volumes {
     ) -> Self {
         let (clock, tasks) = (ctx.clock.clone(), ctx.tasks.clone());
         let (node, tokens, claimed) = (node.to_owned(), Arc::default(), Arc::default());
-        Self { root, client, channel, drivers, node, clock, tasks, tokens, claimed, events: None }
+        Self {
+            root,
+            client,
+            channel,
+            drivers,
+            node,
+            clock,
+            tasks,
+            tokens,
+            claimed,
+            measuring: Arc::default(),
+            events: None,
+        }
     }
 
     fn say(&self, about: ObjectReference, severity: &'static str, reason: &str, text: &str) {
@@ -379,7 +407,7 @@ impl Volumes {
             })?;
             mounts.push(Mount {
                 host_path: path.to_string_lossy().into_owned(),
-                container_path: wanted.mount_path.clone(),
+                container_path: Path::new("/").join(&wanted.mount_path).display().to_string(),
                 read_only: only_read || wanted.read_only == Some(true),
                 relabel: !image && volume.is_some_and(|v| v.host_path.is_none() && v.nfs.is_none()),
                 recursive: recursive(wanted, node).map_err(failed)?,

@@ -33,6 +33,9 @@ POST secrets {$a, stringData: {s: hush}}
 PATCH pods/a {metadata: {labels: {b: null}}}
 soon $in 'echo $(ls /v; grep -h . /v/k /x/d/k /etc/hosts /w/d/s /x/labels; stat -c %a /w/d/s)' -> 0 b k new new one hush p="q" 500
 soon $in 'ls /x' -> 0 "!~gone"
+# Sooner than the node would look by itself.
+PATCH configmaps/a {data: {k: newer}}
+$in 'for i in $(seq 80); do grep newer /v/k && break; sleep 0.1; done' -> 0 newer
 
 ## The pod's group owns its volumes, but not the node's paths
 POST secrets {$a, stringData: {s: hush}}
@@ -70,3 +73,12 @@ let held {state: {waiting: {reason: CreateContainerConfigError}}}
 soon GET pods/a -> 200 {status: {containerStatuses: [$held, $held]}}
 PATCH pods/a {metadata: {annotations: {p: link}}}
 soon $in 'cat /v/f' -> 0 hi
+
+## A pod whose files cannot be written says so, and goes on when they can
+POST pods {$a, spec: {$quick, automountServiceAccountToken: false, containers: [{name: c, $idle}]}} -> 201 {metadata: {uid: "=>uid"}}
+soon GET pods/a -> 200 $ready
+RUN mount -o bind,ro $dir/node/pods/$uid $dir/node/pods/$uid
+STRATEGIC pods/a {spec: {containers: [{name: c, image: "docker.io/library/sh:1"}]}}
+soon GET events -> 200 "~Read-only file system"
+RUN umount -l $dir/node/pods/$uid
+soon GET pods/a -> 200 {status: {containerStatuses: [{restartCount: 1, ready: true}]}}

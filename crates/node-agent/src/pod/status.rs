@@ -6,7 +6,7 @@ mod change;
 mod conditions;
 mod containers;
 
-pub use change::{change, resized, strategic};
+pub use change::{change, resize_text, resized, strategic};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     ContainerState, ContainerStateTerminated, ContainerStatus, HostIP, Pod, PodIP, PodSpec,
@@ -14,7 +14,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use super::resources::qos;
+use super::resources::{qos, total};
 use super::restart::{Anew, restarts};
 use super::spec::NodeFacts;
 use super::{
@@ -72,7 +72,7 @@ pub fn status(
         let list: Vec<ContainerStatus> = part.into_iter().map(|(_, status)| status).collect();
         (!list.is_empty() && !refused).then_some(list)
     };
-    let ips = look.ips(&old);
+    let (ips, resources) = (look.ips(&old), (!untaken).then(|| total(spec)));
     let (reason, message) = match &local.evicted {
         Some((reason, message)) => (Some(reason.clone()), Some(message.clone())),
         None if final_phase.is_some() => (old.reason.clone(), old.message.clone()),
@@ -91,8 +91,8 @@ pub fn status(
         start_time: old.start_time.clone().or_else(|| local.start_time.map(Time)),
         qos_class: old.qos_class.clone().or_else(|| Some(qos(spec).text().to_owned())),
         observed_generation: pod.metadata.generation,
-        resources: spec.resources.clone(),
-        allocated_resources: spec.resources.as_ref().and_then(|own| own.requests.clone()),
+        allocated_resources: resources.as_ref().and_then(|all| all.requests.clone()),
+        resources,
         reason,
         message,
         ..old
@@ -298,6 +298,7 @@ mod tests {
             log_path: String::new(),
             termination_file: String::new(),
             termination_policy: String::new(),
+            user: None,
         }
     }
 
@@ -363,7 +364,8 @@ mod tests {
         assert_eq!((told(false, true), told(true, false)), ("ResizeStarted", "ResizeCompleted"));
         assert_eq!((told(true, true), told(false, false)), ("", ""));
         let (_, text) = resized(&one("Always"), None, &with(true)).unwrap();
-        let want = r#"Pod resize started: {"containers":[{"name":"c","resources":{}}],"observedGeneration":3}"#;
+        let want =
+            r#"Pod resize started: {"containers":[{"name":"c","resources":{}}],"generation":3}"#;
         assert_eq!(text, want);
     }
 
@@ -569,5 +571,13 @@ mod tests {
         let new = PodStatus { phase: Some("Running".into()), ..Default::default() };
         let patch = change(Some(&old), &new).unwrap();
         assert_eq!(patch, json!({"status": {"phase": "Running", "reason": null}}));
+    }
+
+    #[test]
+    fn the_user_of_a_container_is_passed_on() {
+        let (mut run, user) = (run("c", 0, State::Running, 0), json!({"uid": 7, "gid": 8}));
+        run.user = serde_json::from_value(user.clone()).unwrap();
+        let status = json!(of(&one("Always"), &seen(vec![run]), &Local::default()));
+        assert_eq!(status["containerStatuses"][0]["user"]["linux"], user);
     }
 }

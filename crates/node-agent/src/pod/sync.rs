@@ -4,6 +4,7 @@
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod, PodSpec};
 
+use super::backoff::is_wait;
 use super::resources::limits;
 use super::restart::{Anew, finished, restarts};
 use super::spec::{fingerprint, grace_s};
@@ -332,7 +333,7 @@ impl Progress<'_> {
     fn containers(&mut self) {
         for container in ephemeral_containers(self.spec) {
             // What it left behind when it ended is there to be looked at.
-            if self.seen.latest(&container.name).is_none() {
+            if self.seen.latest(&container.name).is_none_or(|run| run.state == State::Created) {
                 self.start(Role::Ephemeral, &container, None);
             }
         }
@@ -429,7 +430,7 @@ impl Progress<'_> {
             return;
         }
         let held = self.local.not_before.get(&container.name);
-        if let Some(wait) = held.map(|at| at.duration_since(self.now)).filter(|w| w.is_positive()) {
+        if let Some(wait) = held.map(|at| at.duration_since(self.now)).filter(is_wait) {
             return self.outcome.soonest(wait);
         }
         let cause = self.anew.cause.filter(|cause| cause.name == container.name);
@@ -438,9 +439,14 @@ impl Progress<'_> {
         if let Some(wait) = backoff.zip(crashed).and_then(|(b, at)| b.left(at, self.now)) {
             return self.outcome.soonest(wait);
         }
+        // What was made but never started is no run. It is made again, as it may lack what is added before a start.
+        let unstarted = latest.filter(|run| run.state == State::Created);
+        self.outcome
+            .steps
+            .extend(unstarted.map(|run| Step::RemoveContainer { id: run.id.clone() }));
         self.outcome.steps.push(Step::Start {
             name: container.name.clone(),
-            attempt: latest.map_or(0, |run| run.attempt.saturating_add(1)),
+            attempt: latest.map_or(0, |run| run.attempt.saturating_add(unstarted.is_none().into())),
             crashed,
             sandbox: self.sandbox.id.clone(),
         });
@@ -503,6 +509,7 @@ mod tests {
             log_path: String::new(),
             termination_file: String::new(),
             termination_policy: String::new(),
+            user: None,
         }
     }
 
@@ -729,5 +736,24 @@ mod tests {
         runs.sandboxes[0].id = "new".into();
         let pod = pod(&[], &["x", "y"], "OnFailure");
         assert_eq!(steps(&pod, &runs, &Local::default()), "start y 1");
+    }
+
+    #[test]
+    fn a_start_that_was_cut_short_is_no_restart() {
+        let made = seen(vec![run("x", State::Created, 0, 0)]);
+        assert_eq!(
+            steps(&pod(&[], &["x"], "Never"), &made, &Local::default()),
+            "remove x-0, start x 0"
+        );
+    }
+
+    #[test]
+    fn a_clock_that_is_set_back_prolongs_no_back_off() {
+        let mut local = Local::default();
+        local.backoff.entry("x".into()).or_default().restarted(at(5), at(5));
+        local.not_before.insert("x".into(), at(15));
+        let runs = seen(vec![run("x", State::Exited, 1, 1)]);
+        let outcome = sync(&pod(&[], &["x"], "Always"), &runs, &local, at(-86_400));
+        assert!(matches!(outcome.steps[..], [Step::Start { .. }]), "{outcome:?}");
     }
 }

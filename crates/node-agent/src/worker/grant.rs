@@ -14,6 +14,7 @@ use crate::pod::admit::{
 use crate::pod::evict::is_critical;
 use crate::pod::preempt::{self, victims};
 use crate::pod::resources::{Qos, qos};
+use crate::pod::status::resize_text;
 use crate::pod::{RuntimePod, resources, uid};
 use crate::pressure::Eviction;
 use crate::runtime::Error;
@@ -77,8 +78,8 @@ impl Shared {
         let weights = [all, burstable, class(resources::cpu_shares(0))];
         let mut last = self.weights.lock();
         if *last != Some(weights) {
-            for (name, limits) in ["", "/burstable", "/besteffort"].iter().zip(&weights) {
-                cgroup::make(&format!("{root}{name}"), limits)?;
+            for (path, limits) in cgroup::classes(root).iter().zip(&weights) {
+                cgroup::make(path, limits)?;
             }
             *last = Some(weights);
         }
@@ -87,9 +88,8 @@ impl Shared {
 
     /// Ends and removes the cgroups of a pod.
     pub(crate) async fn end_cgroups(&self, uid: &str) -> std::io::Result<()> {
-        let root = &self.node.cgroup_root;
-        for class in ["", "burstable/", "besteffort/"] {
-            cgroup::end(&format!("/{root}/{class}pod{uid}")).await?;
+        for path in cgroup::of_pod(&self.node.cgroup_root, uid) {
+            cgroup::end(&path).await?;
         }
         Ok(())
     }
@@ -230,7 +230,7 @@ impl Worker {
             Err(refusal) => {
                 if refused.as_ref() != Some(&refusal) {
                     let (reason, message) = &refusal;
-                    let text = format!("Pod resize {reason}: {message}");
+                    let text = resize_text(&pod, reason, Some(message));
                     self.tell(&pod, None, "Warning", &format!("Resize{reason}"), text);
                 }
                 self.local.resize_refused = Some(refusal);
@@ -264,7 +264,8 @@ impl Worker {
             }
             Err(error) => {
                 self.local.resize_error = Some(error.message.clone());
-                self.tell(pod, Some(name), "Warning", "ResizeError", error.message.clone());
+                let text = resize_text(pod, "error", Some(&error.message));
+                self.tell(pod, None, "Warning", "ResizeError", text);
                 Err(error)
             }
         }
