@@ -25,7 +25,7 @@ pub trait Object:
     /// # Errors
     /// When the JSON is not of the type.
     fn read(json: &[u8]) -> serde_json::Result<Self> {
-        serde_json::from_slice(json)
+        serde_json::from_str(text(json)?)
     }
 
     /// The object as a value.
@@ -34,13 +34,18 @@ pub trait Object:
     }
 }
 
+/// Checked as a whole, which is quicker than string by string.
+fn text(json: &[u8]) -> serde_json::Result<&str> {
+    str::from_utf8(json).map_err(serde::de::Error::custom)
+}
+
 // The code that reads a Pod is large. Written out here it is compiled once; what a trait provides is compiled again in every crate
 // that reads one.
 macro_rules! objects {
     ($($group:ident: $($kind:ident)*;)*) => {
         $($(impl Object for $group::$kind {
             fn read(json: &[u8]) -> serde_json::Result<Self> {
-                serde_json::from_slice(json)
+                serde_json::from_str(text(json)?)
             }
 
             fn body(&self) -> Value {

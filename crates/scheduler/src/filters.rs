@@ -110,6 +110,7 @@ impl Plugin {
     }
 
     /// Why it refuses the node with this number, if it does.
+    #[inline(always)] // asked hundreds of times a pod, mostly for one comparison
     fn refusal(self, cycle: &Cycle<'_>, id: usize, node: &NodeState) -> Option<Refusal> {
         match self {
             Self::NodeUnschedulable => unschedulable(cycle, node),
