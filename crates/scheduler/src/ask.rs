@@ -249,7 +249,7 @@ pub struct Constraint {
     pub hard: bool,
     /// With fewer domains than this the least counts as none.
     pub min_domains: usize,
-    /// Which pods are counted: those of the selector, or for default constraints those of the same owner.
+    /// Which pods are counted.
     pub counts: Counted,
     /// Whether only nodes count that the pod's selector and affinity allow.
     pub honor_affinity: bool,
@@ -264,6 +264,30 @@ pub enum Counted {
     Selected(LabelSelector),
     /// Those of the same controller.
     Siblings,
+    /// Those behind the same Services: they have all these labels.
+    Served(BTreeMap<String, String>),
+}
+
+/// The selectors of Services, by namespace and name.
+pub type Services = HashMap<String, BTreeMap<String, BTreeMap<String, String>>>;
+
+fn has_all(labels: &BTreeMap<String, String>, wanted: &BTreeMap<String, String>) -> bool {
+    wanted.iter().all(|(key, value)| labels.get(key) == Some(value))
+}
+
+impl Counted {
+    /// Against whom a pod is spread that has no constraints of its own, if anybody.
+    pub(crate) fn by_default(pod: &Pod, services: &Services) -> Option<Self> {
+        let meta = &pod.metadata;
+        if meta.owner_references.iter().flatten().any(|o| o.controller == Some(true)) {
+            return Some(Self::Siblings);
+        }
+        let labels = meta.labels.as_ref()?;
+        let selectors = services.get(meta.namespace.as_ref()?)?.values();
+        let shared: BTreeMap<String, String> =
+            selectors.filter(|s| has_all(labels, s)).flat_map(BTreeMap::clone).collect();
+        (!shared.is_empty()).then_some(Self::Served(shared))
+    }
 }
 
 impl Constraint {
@@ -275,6 +299,7 @@ impl Constraint {
             && match &self.counts {
                 Counted::Selected(selector) => selects(selector, &other.labels),
                 Counted::Siblings => own.owner == other.owner,
+                Counted::Served(labels) => has_all(&other.labels, labels),
             }
     }
 }
@@ -353,16 +378,17 @@ pub fn selector(object: Option<&meta::LabelSelector>) -> LabelSelector {
 }
 
 impl Ask {
-    /// Reads a pod; `topology` gives the number of a topology key.
+    /// Reads a pod; default constraints count its `peers`, and `topology` gives the number of a topology key.
     pub fn read(
         pod: &Pod,
         profile: &Arc<Profile>,
+        peers: Option<&Counted>,
         topology: &mut impl FnMut(&str) -> usize,
     ) -> Self {
         let none = PodSpec::default();
         let spec = pod.spec.as_ref().unwrap_or(&none);
         let shape = shape(pod, topology);
-        let spread = spread(&spec.topology_spread_constraints, &shape, profile, topology);
+        let spread = spread(&spec.topology_spread_constraints, peers, profile, topology);
         let node_affinity = spec.affinity.as_ref().and_then(|a| a.node_affinity.as_ref());
         let status = pod.status.as_ref();
         let since = status.and_then(|s| s.start_time.as_ref());
@@ -472,16 +498,15 @@ fn shape(pod: &Pod, topology: &mut impl FnMut(&str) -> usize) -> Shape {
 
 fn spread(
     constraints: &Option<Vec<TopologySpreadConstraint>>,
-    shape: &Shape,
+    peers: Option<&Counted>,
     profile: &Profile,
     topology: &mut impl FnMut(&str) -> usize,
 ) -> Vec<Constraint> {
     let own = constraints.as_deref().filter(|list| !list.is_empty());
     let read = |c: &TopologySpreadConstraint| {
-        let counts = if own.is_some() {
-            Counted::Selected(selector(c.label_selector.as_ref()))
-        } else {
-            Counted::Siblings
+        let counts = match (own, peers) {
+            (None, Some(peers)) => peers.clone(),
+            _ => Counted::Selected(selector(c.label_selector.as_ref())),
         };
         Constraint {
             topology: topology(&c.topology_key),
@@ -495,8 +520,7 @@ fn spread(
     };
     match (own, &profile.spread) {
         (Some(own), _) => own.iter().map(read).collect(),
-        // Without an owner there is nobody to be spread against.
-        (None, _) if shape.owner.is_empty() => Vec::new(),
+        (None, _) if peers.is_none() => Vec::new(),
         (None, Some(list)) => list.iter().map(read).collect(),
         (None, None) => SPREAD.iter().map(read).collect(),
     }
@@ -519,7 +543,7 @@ mod tests {
 
     fn ask(pod: serde_json::Value) -> Ask {
         let pod: Pod = serde_json::from_value(pod).unwrap();
-        Ask::read(&pod, &Arc::default(), &mut |_| 0)
+        Ask::read(&pod, &Arc::default(), None, &mut |_| 0)
     }
 
     #[test]
@@ -562,5 +586,19 @@ mod tests {
             }));
             assert_eq!(ask.takes.amounts.cpu, cpu, "{reason}");
         }
+    }
+
+    #[test]
+    fn pods_behind_one_service_are_spread() {
+        let web = BTreeMap::from([("app".to_owned(), "web".to_owned())]);
+        let mut snapshot = crate::snapshot::Snapshot::default();
+        snapshot.services.entry("ns".into()).or_default().insert("s".into(), web);
+        let [own, other, far] = [("ns", "web"), ("ns", "db"), ("far", "web")].map(|(ns, app)| {
+            let pod = json!({"metadata": {"namespace": ns, "labels": {"app": app}}});
+            snapshot.ask(&serde_json::from_value::<Pod>(pod).unwrap())
+        });
+        assert!(other.spread.is_empty() && far.spread.is_empty());
+        let counts = |of: &Ask| own.spread[0].counts(&own.shape, &of.shape);
+        assert_eq!([&own, &other, &far].map(counts), [true, false, false]);
     }
 }

@@ -7,7 +7,9 @@ use std::time::Duration;
 use client::cache::CacheBuilder;
 use client::transport::Scope;
 use client::{Cache, Client, Error, Key, Select};
-use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::core::v1::{
+    Namespace, Node, PersistentVolume, PersistentVolumeClaim, Service,
+};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim, ResourceSlice};
 use k8s_openapi::api::storage::v1::{
@@ -28,6 +30,7 @@ macro_rules! kinds {
         #[must_use]
         pub fn follow(client: &Client, whole_nodes: bool) -> CacheBuilder {
             Cache::builder(client.clone())$(.kind::<$kind>(Select::all()))*
+                .kind::<Service>(Select::many().project(&["spec.selector"]))
                 .kind::<Pod>(Select::many().project(&POD))
                 .kind::<Node>(Select::many().project(if whole_nodes { &[] } else { &NODE }))
         }
@@ -75,6 +78,7 @@ macro_rules! kinds {
 kinds! {
     Namespace => |world, key, _, new, now| world.namespace_changed(key, new.map(|n| &**n), now);
     PodDisruptionBudget => |world, key, _, new, _| world.budget_changed(key, new.map(|n| &**n));
+    Service => |world, key, _, new, _| world.service_changed(key, new.map(|n| &**n));
     StorageClass => |world, key, _, new, now| world.class_changed(key, new.map(|n| &**n), now);
     PersistentVolume => |world, key, _, new, now| world.volume_changed(key, new.map(|n| &**n), now);
     PersistentVolumeClaim => |world, key, _, new, now| world.claim_changed(key, new.map(|n| &**n), now);

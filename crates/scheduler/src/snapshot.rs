@@ -13,7 +13,7 @@ use client::fit::HostPort;
 use k8s_openapi::api::core::v1::{Node, Taint};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use crate::ask::{Amounts, Ask, Namespaces, Shape, Takes};
+use crate::ask::{Amounts, Ask, Counted, Namespaces, Services, Shape, Takes};
 use crate::attach::Attachments;
 use crate::devices::Devices;
 use crate::profile::Profiles;
@@ -208,6 +208,8 @@ pub struct Snapshot {
     pub nominated: BTreeMap<String, BTreeMap<Key, Arc<Placed>>>,
     /// Labels of the namespaces.
     pub namespaces: Namespaces,
+    /// Selectors of Services.
+    pub services: Services,
     /// Disruption budgets.
     pub budgets: BTreeMap<Key, Budget>,
     /// Claims and volumes.
@@ -231,7 +233,8 @@ impl Snapshot {
     pub fn ask(&mut self, pod: &Pod) -> Ask {
         let named = pod.spec.as_ref().and_then(|s| s.scheduler_name.as_deref());
         let profile = self.profiles.of(named).unwrap_or_else(|| self.profiles.first()).clone();
-        Ask::read(pod, &profile, &mut |key| self.topology_number(key))
+        let peers = Counted::by_default(pod, &self.services);
+        Ask::read(pod, &profile, peers.as_ref(), &mut |key| self.topology_number(key))
     }
 
     fn topology_number(&mut self, key: &str) -> usize {

@@ -37,7 +37,7 @@ impl Spread {
         if own.is_empty() {
             return Self { constraints: Vec::new(), by_default: false };
         }
-        let unasked = own.iter().all(|c| matches!(c.counts, Counted::Siblings));
+        let unasked = own.iter().all(|c| !matches!(c.counts, Counted::Selected(_)));
         let by_default = unasked && ask.profile.spread.is_none();
         let has = |c: &Constraint, id: usize| {
             snapshot.topology(c.topology).of.get(id).is_some_and(Option::is_some)

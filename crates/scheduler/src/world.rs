@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client::Key;
-use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::core::v1::{
+    Namespace, Node, PersistentVolume, PersistentVolumeClaim, Service,
+};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim, ResourceSlice};
 use k8s_openapi::api::storage::v1::{
@@ -224,6 +226,18 @@ impl World {
         }
         if let Some(labels) = labels {
             self.snapshot.namespaces.insert(key.name.clone(), labels);
+        }
+    }
+
+    /// A Service is there, has changed, or is gone.
+    pub fn service_changed(&mut self, key: &Key, new: Option<&Service>) {
+        let selectors = self.snapshot.services.entry(key.namespace.clone()).or_default();
+        match new.and_then(|service| service.spec.as_ref()?.selector.clone()) {
+            Some(selector) => selectors.insert(key.name.clone(), selector),
+            None => selectors.remove(&key.name),
+        };
+        if selectors.is_empty() {
+            self.snapshot.services.remove(&key.namespace);
         }
     }
 
