@@ -185,3 +185,9 @@ fn whatever_is_wrong_is_said_with_its_place() {
     let other = Configuration::parse(b"apiVersion: v1\nkind: Pod").unwrap_err().to_string();
     assert!(other.starts_with("no kind \"Pod\" is registered for version \"v1\""), "{other}");
 }
+
+#[test]
+fn the_plugin_of_declared_features_may_be_named() {
+    let text = "profiles: [{plugins: {multiPoint: {enabled: [{name: NodeDeclaredFeatures}]}}}]";
+    assert_eq!(filters(&profile(text)), filters(&Profile::default()));
+}
