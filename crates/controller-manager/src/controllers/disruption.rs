@@ -163,7 +163,7 @@ impl Controller for Disruptions {
                 "disruptionsAllowed": allowed,
                 "disruptedPods": if gone.is_empty() { json!({}) } else { Value::Object(gone) },
                 "observedGeneration": budget.metadata.generation,
-                "conditions": [condition(seen, allowed > 0, now)],
+                "conditions": conditions(seen, allowed > 0, now),
             }),
         )
     }
@@ -243,7 +243,8 @@ fn disrupted(seen: &Seen, now: Timestamp) -> (BTreeSet<&str>, Vec<&Pod>, Option<
     (names, late, recheck)
 }
 
-fn condition(seen: &Seen, allowed: bool, now: Timestamp) -> Value {
+/// The conditions to come; those of others stay.
+fn conditions(seen: &Seen, allowed: bool, now: Timestamp) -> Vec<Value> {
     let budget = &*seen.budget;
     let (status, reason) = match (allowed, &seen.doubt) {
         (true, _) => ("True", "SufficientPods"),
@@ -251,9 +252,9 @@ fn condition(seen: &Seen, allowed: bool, now: Timestamp) -> Value {
         (false, Some(_)) => ("False", "SyncFailed"),
     };
     let conditions = budget.status.iter().flat_map(|s| s.conditions.iter().flatten());
-    let old = conditions.into_iter().find(|c| c.type_ == "DisruptionAllowed");
+    let old = conditions.clone().find(|c| c.type_ == "DisruptionAllowed");
     let since = old.filter(|c| c.status == status).map(|c| json!(c.last_transition_time));
-    json!({
+    let own = json!({
         "type": "DisruptionAllowed",
         "status": status,
         "reason": reason,
@@ -261,7 +262,9 @@ fn condition(seen: &Seen, allowed: bool, now: Timestamp) -> Value {
         "observedGeneration": budget.metadata.generation,
         "lastTransitionTime":
             since.unwrap_or_else(|| json!(now.strftime("%Y-%m-%dT%H:%M:%SZ").to_string())),
-    })
+    });
+    let others = conditions.filter(|c| c.type_ != "DisruptionAllowed").map(|c| json!(c));
+    std::iter::once(own).chain(others).collect()
 }
 
 #[cfg(test)]
@@ -350,5 +353,13 @@ mod tests {
         let late = plan(spec(), status(800), pods(), 2);
         assert_eq!(counts(&late), [2, 1, 2, 1]);
         assert_eq!(late.actions[0].to_string(), "event a NotDeleted");
+    }
+
+    #[test]
+    fn the_conditions_of_others_stay() {
+        let other = json!({"type": "Other", "status": "True", "reason": "R", "message": "m", "lastTransitionTime": "2026-01-01T00:00:00Z"});
+        let budget = budget(json!({}), json!({"conditions": [other]}));
+        let seen = Seen { budget, pods: Vec::new(), wanted: 0, doubt: None, again: None };
+        assert_eq!(conditions(&seen, true, Timestamp::UNIX_EPOCH)[1..], [other]);
     }
 }
