@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use client::transport::{Delete, Scope};
-use client::{Client, Key, Kind, Patch};
+use client::{Client, Key, Kind, Patch, Recorder};
 use daemon::{Backoff, Context};
 use futures::StreamExt as _;
 use parking_lot::Mutex;
@@ -143,6 +143,12 @@ impl Graph {
         };
         let (there, missing): (Vec<&Owner>, Vec<&Owner>) = node.owners.iter().partition(there);
         (there, missing.into_iter().cloned().collect())
+    }
+
+    /// Whether an owner is in a namespace from which it cannot own the object at `key`.
+    fn is_elsewhere(&self, owner: &Owner, key: &Key) -> bool {
+        let found = self.nodes.get(&owner.uid).map(|owner| owner.key.namespace.as_str());
+        found.is_some_and(|namespace| !namespace.is_empty() && namespace != key.namespace)
     }
 
     /// Those that nobody has seen go.
@@ -323,6 +329,7 @@ fn without(uid: &str, node: &Node, finalizer: &'static str) -> Step {
 #[derive(Debug)]
 struct Shared {
     client: Client,
+    recorder: Recorder,
     graph: Mutex<Graph>,
     kinds: Kinds,
     /// There is something to collect, perhaps.
@@ -344,6 +351,7 @@ struct Followed {
 /// Collects until `leading` ends.
 pub async fn run(client: Client, ctx: Context, counted: Arc<Dirty>, leading: CancellationToken) {
     let shared = Arc::new(Shared {
+        recorder: Recorder::start(client.clone(), "garbage-collector-controller", "", &ctx),
         client,
         graph: Mutex::default(),
         kinds: Kinds::default(),
@@ -477,9 +485,19 @@ async fn settle(shared: &Shared, uid: String, steps: Vec<Step>) -> Option<String
 
 async fn act(shared: &Shared, step: &Step) -> Result<(), Unsettled> {
     let client = &shared.client;
-    if let Step::Delete { node: Node { key, .. }, gone, .. } | Step::Disown { key, gone, .. } = step
+    if let Step::Delete { node: Node { kind, key, .. }, uid, gone, .. }
+    | Step::Disown { kind, key, uid, gone, .. } = step
     {
         for owner in gone {
+            if shared.graph.lock().is_elsewhere(owner, key) {
+                let about = shared.kinds.reference(kind, key, uid);
+                let (Owner { api_version, kind, name, uid, .. }, namespace) =
+                    (owner, &key.namespace);
+                let text = format!(
+                    "ownerRef [{api_version}/{kind}, namespace: {namespace}, name: {name}, uid: {uid}] does not exist in namespace {namespace:?}"
+                );
+                shared.recorder.record(about, "Warning", "OwnerRefInvalidNamespace", text);
+            }
             if shared.kinds.is_there(client, owner, &key.namespace).await? {
                 // The graph hears of it in its time.
                 return Ok(());
@@ -688,10 +706,13 @@ mod tests {
         let mut elsewhere = node("owner", &[], None);
         elsewhere.key = Key::new("other", "owner");
         graph.put("owner", elsewhere);
+        let child = graph.nodes["child"].clone();
+        assert!(graph.is_elsewhere(&child.owners[0], &child.key));
         assert_eq!(steps(&graph, "child"), ["ask for owner, delete child"]);
         let mut cluster = node("owner", &[], None);
         cluster.key = Key::new("", "owner");
         graph.put("owner", cluster);
+        assert!(!graph.is_elsewhere(&child.owners[0], &child.key));
         assert!(steps(&graph, "child").is_empty());
     }
 

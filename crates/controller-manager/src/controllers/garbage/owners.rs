@@ -1,6 +1,7 @@
 //! Whether an owner is there: asked of the API server, since watches of two kinds keep no order between them.
 
-use client::{Client, Kind};
+use client::{Client, Key, Kind};
+use k8s_openapi::api::core::v1::ObjectReference;
 use parking_lot::Mutex;
 use wire::apiserver as pb;
 
@@ -48,6 +49,19 @@ impl Kinds {
         let places = self.0.lock();
         let found = places.iter().find(|p| p.kind.group == group && p.kind_name == owner.kind)?;
         Some((found.kind.clone(), found.namespaced))
+    }
+
+    /// An object as events name it.
+    pub(super) fn reference(&self, kind: &Kind, key: &Key, uid: &str) -> ObjectReference {
+        let api_version = format!("{}/{}", kind.group, kind.version);
+        ObjectReference {
+            api_version: Some(api_version.trim_start_matches('/').to_owned()),
+            kind: self.0.lock().iter().find(|p| p.kind == *kind).map(|p| p.kind_name.clone()),
+            namespace: Some(key.namespace.clone()),
+            name: Some(key.name.clone()),
+            uid: Some(uid.to_owned()),
+            ..ObjectReference::default()
+        }
     }
 
     /// Whether the owner of an object in `namespace` is there.
