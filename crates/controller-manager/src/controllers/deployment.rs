@@ -182,13 +182,28 @@ fn bare(template: Option<&PodTemplateSpec>) -> PodTemplateSpec {
     template
 }
 
+/// A template as it is compared: what containers ask for is in one notation, since 1Ki is 1024.
+fn meant(template: Option<&PodTemplateSpec>) -> PodTemplateSpec {
+    let mut template = bare(template);
+    let Some(spec) = &mut template.spec else { return template };
+    let containers = spec.containers.iter_mut().chain(spec.init_containers.iter_mut().flatten());
+    for resources in containers.filter_map(|c| c.resources.as_mut()).chain(&mut spec.resources) {
+        for (_, amount) in resources.requests.iter_mut().chain(&mut resources.limits).flatten() {
+            if let Ok(parsed) = api::quantity::Quantity::parse(&amount.0) {
+                amount.0 = format!("{}m", parsed.milli_value());
+            }
+        }
+    }
+    template
+}
+
 /// The set whose template is the Deployment's: the oldest, if there are several.
 pub(crate) fn newest<'a>(
     deployment: &Deployment,
     sets: &'a [Arc<ReplicaSet>],
 ) -> Option<&'a Arc<ReplicaSet>> {
-    let wanted = bare(deployment.spec.as_ref().map(|s| &s.template));
-    sets.iter().find(|set| bare(set.spec.as_ref().and_then(|s| s.template.as_ref())) == wanted)
+    let wanted = meant(deployment.spec.as_ref().map(|s| &s.template));
+    sets.iter().find(|set| meant(set.spec.as_ref().and_then(|s| s.template.as_ref())) == wanted)
 }
 
 fn set_name(deployment: &Deployment) -> String {

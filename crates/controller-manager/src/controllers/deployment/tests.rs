@@ -253,3 +253,13 @@ fn conditions_tell_the_story_of_a_roll() {
     web.spec.as_mut().unwrap().paused = None;
     assert_eq!(conditions(&mut web, &sets, 900), [up, there]);
 }
+
+#[test]
+fn an_amount_in_another_notation_is_the_same_template() {
+    let [binary, plain, decimal] = ["1Ki", "1024", "1k"].map(|memory| {
+let template = json!({"spec": {"containers": [{"name": "c", "resources": {"limits": {"memory": memory}}}]}});
+meant(Some(&serde_json::from_value::<PodTemplateSpec>(template).unwrap()))
+});
+    assert_eq!(binary, plain);
+    assert_ne!(binary, decimal);
+}
