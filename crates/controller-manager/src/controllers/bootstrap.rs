@@ -230,4 +230,14 @@ mod tests {
         let gone = plan(&signed, &[]);
         assert!(gone.contains("jws-kubeconfig-abcdef") && gone.contains("Null"), "{gone}");
     }
+
+    proptest::proptest! {
+        #[test]
+        fn a_token_signs_for_just_as_long_as_it_is_kept(seconds in -50..50_i64) {
+            let end = (now() + jiff::SignedDuration::from_secs(seconds)).to_string();
+            let token = token("abcdef", &[("usage-bootstrap-signing", "true"), ("expiration", end.as_str())]);
+            assert_eq!(signing(&token, now()).is_some(), seconds > 0);
+            assert_eq!(TokenCleaner::reconcile(&token, now()).is_empty(), seconds > 0);
+        }
+    }
 }

@@ -403,4 +403,19 @@ mod tests {
             assert!(!owns(name, name, &nodes, &servers), "a node that is called {name}");
         }
     }
+
+    proptest::proptest! {
+        #[test]
+        fn an_address_is_approved_only_for_its_one_holder(holds: [bool; 3]) {
+            let names = ["a", "b", "c"];
+            let node = |(name, holds): (&str, bool)| -> Node {
+                let address = json!({"type": "InternalIP", "address": format!("10.0.0.{}", u8::from(holds))});
+                serde_json::from_value(json!({"metadata": {"name": name}, "status": {"addresses": [address]}})).unwrap()
+            };
+            let nodes: Vec<Node> = names.into_iter().zip(holds).map(node).collect();
+            let alone = holds.iter().filter(|holds| **holds).count() == 1;
+            let approved = names.map(|name| owns(name, "10.0.0.1", &nodes, &Endpoints::default()));
+            assert_eq!(approved, holds.map(|holds| holds && alone));
+        }
+    }
 }

@@ -293,4 +293,19 @@ mod tests {
         assert_eq!(said(&done, "NamespaceContentRemaining"), format!("False 30 {gone}"));
         assert_eq!(said(&done, "NamespaceDeletionContentFailure"), format!("False 10 {well}"));
     }
+
+    proptest::proptest! {
+        #[test]
+        fn conditions_settle_and_name_whatever_holds_a_namespace(looks: Vec<[bool; 3]>) {
+            let mut all: Vec<NamespaceCondition> = Vec::new();
+            for look in looks {
+                let [unknown, failure, object] = look.map(|is| is.then(String::new));
+                let objects = object.into_iter().zip([1]).collect();
+                let left = Left { unknown, failures: Vec::from_iter(failure), objects, ..Left::default() };
+                all = left.conditions(&all, at(1));
+                assert_eq!(left.conditions(&all, at(2)), all);
+                assert_eq!(left.is_nothing(), all.iter().all(|c| c.status == "False"));
+            }
+        }
+    }
 }

@@ -242,4 +242,16 @@ mod tests {
         let plans = collect(&pods, &[], &BTreeSet::new(), 2, Timestamp::UNIX_EPOCH);
         assert_eq!(lines(&plans), ["delete pods ns/old"]);
     }
+
+    proptest::proptest! {
+        #[test]
+        fn of_a_node_that_is_there_only_the_surplus_of_ended_pods_goes(ended: Vec<bool>, most: u8) {
+            let most = usize::from(most / 8);
+            let phases = ended.iter().map(|ended| if *ended { "Failed" } else { "Running" });
+            let pods = pods(phases.map(|phase| json!([phase, "n", phase, T, null])).collect());
+            let plans = collect(&pods, &[], &BTreeSet::new(), most, Timestamp::UNIX_EPOCH);
+            let surplus = ended.iter().filter(|ended| **ended).count().saturating_sub(most);
+            assert_eq!(lines(&plans), vec!["delete pods ns/Failed"; surplus]);
+        }
+    }
 }

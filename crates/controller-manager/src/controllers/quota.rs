@@ -158,4 +158,19 @@ mod tests {
         assert_eq!(sum.len(), 1);
         assert_eq!(sum["pods"].to_string(), "2");
     }
+
+    proptest::proptest! {
+        #[test]
+        fn pods_that_have_not_ended_add_up(pods: Vec<(u16, bool)>) {
+            let mut sum = Usage::from([("cpu".to_owned(), api::quantity::Quantity::ZERO)]);
+            for (milli, ended) in &pods {
+                let phase = if *ended { "Failed" } else { "Running" };
+                let container = serde_json::json!({"resources": {"requests": {"cpu": format!("{milli}m")}}});
+                let pod = serde_json::json!({"spec": {"containers": [container]}, "status": {"phase": phase}});
+                add(&mut sum, &usage("", "pods", &api::codec::json::parse(pod.to_string().as_bytes()).unwrap()));
+            }
+            let running = pods.iter().filter(|(_, ended)| !ended).map(|(milli, _)| i64::from(*milli));
+            assert_eq!(sum["cpu"].milli_value(), running.sum::<i64>());
+        }
+    }
 }

@@ -255,4 +255,17 @@ mod tests {
             assert_eq!(age(&secret, &account, now), wanted, "{listed} {meta}");
         }
     }
+
+    proptest::proptest! {
+        #[test]
+        fn a_token_is_purged_only_when_long_unused_and_long_invalid(used in 2026..2031_i32, invalid in 2026..2031_i32) {
+            let day = |year: i32| format!("{year}-06-01");
+            let labels = json!({LAST_USED: day(used), INVALID_SINCE: day(invalid)});
+            let meta = json!({"name": "s", "labels": labels, "creationTimestamp": "2020-01-01T00:00:00Z"});
+            let secret: Secret = serde_json::from_value(json!({"metadata": meta})).unwrap();
+            let account: ServiceAccount = serde_json::from_value(json!({"secrets": [{"name": "s"}]})).unwrap();
+            let step = age(&secret, &account, "2030-01-01T00:00:00Z".parse().unwrap());
+            assert_eq!(step == Step::Purge, used < 2029 && invalid < 2029);
+        }
+    }
 }
