@@ -162,7 +162,13 @@ async fn claim_first(client: &Client, shared: &Shared, ask: &Ask, pod: &Pod, nod
             "metadata": {"resourceVersion": pod.metadata.resource_version},
             "status": {"extendedResourceClaimStatus": {"resourceClaimName": made, "requestMappings": mappings}},
         });
-        client.patch::<Pod>(namespace, name, "status", Patch::Merge(change)).await
+        let named = client.patch::<Pod>(namespace, name, "status", Patch::Merge(change)).await;
+        if named.as_ref().is_err_and(client::Error::is_conflict) {
+            // The next try makes another, and this one would count against quotas for as long as the pod lives.
+            let key = Key::new(namespace.clone(), made.unwrap_or_default());
+            client.delete_raw(&Kind::of::<ResourceClaim>(), &key, Delete::default()).await?;
+        }
+        named
     };
     if let Err(error) = written.await {
         shared.record(ask, pod, "Warning", "FailedScheduling", error.to_string());
