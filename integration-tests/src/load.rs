@@ -5,9 +5,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use k8s_openapi::api::core::v1::Service;
+use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
+
+use crate::Seen;
+use crate::members::soon;
 
 /// How many clients ask at the same time.
 const CLIENTS: usize = 4;
@@ -40,6 +45,23 @@ pub async fn fetch(address: &str, path: &str) -> anyhow::Result<String> {
     tokio::time::timeout(ANSWER_TIMEOUT, asking).await.context("no answer in time")?
 }
 
+/// Puts a Service before the demo pods of `app`, and returns its address once it answers.
+///
+/// # Errors
+/// When it never does.
+pub async fn expose(seen: &Seen, app: &str) -> anyhow::Result<String> {
+    let spec = json!({"selector": {"app": app}, "ports": [{"port": 8080}]});
+    let metadata = json!({"name": app, "namespace": "default"});
+    seen.create::<Service>(json!({"metadata": metadata, "spec": spec})).await?;
+    let service = seen.until("the Service", |seen| seen.one::<Service>("default", app)).await?;
+    let ip = service["spec"]["clusterIP"].as_str().context("no cluster IP")?;
+    let address = format!("{ip}:8080");
+    // A connection that is older than the rules may hang.
+    let ask = async || tokio::time::timeout(Duration::from_secs(1), fetch(&address, "/")).await?;
+    soon("the Service answers", ask).await?;
+    Ok(address)
+}
+
 impl Load {
     /// Starts asking `address` for `/`.
     #[must_use]
@@ -67,6 +89,14 @@ impl Load {
     #[must_use]
     pub fn answered(&self) -> u64 {
         self.answered.load(Ordering::Relaxed)
+    }
+
+    /// Stops, and prints how many requests failed `during` a fault that takes backends away.
+    pub async fn report(self, during: &str) {
+        match self.stop().await {
+            Ok(answered) => println!("{during}: {answered} requests, none failed"),
+            Err(failures) => println!("{during}: {failures}"),
+        }
     }
 
     /// Stops, and returns how many requests were answered.

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
+use integration_tests::load::{Load, expose};
 use integration_tests::{Cluster, Seen, machine};
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::ConfigMap;
@@ -92,6 +93,7 @@ async fn full_disk(disk: &Path) -> anyhow::Result<()> {
     seen.ready_pods("web", 2).await?;
     seen.create::<ConfigMap>(note("kept")).await?;
 
+    let load = Load::start(&expose(&seen, "web").await?);
     let fillers = ["most", "rest"].map(|name| disk.join(name));
     fill(&fillers[0], LITTLE_BYTES)?;
     let refusal = written(&seen, "full", false).await?;
@@ -101,6 +103,7 @@ async fn full_disk(disk: &Path) -> anyhow::Result<()> {
     tokio::time::sleep(FULL).await;
     fillers.iter().try_for_each(std::fs::remove_file)?;
     written(&seen, "free", true).await?;
+    load.report("the only node has a full disk, and may evict its pods").await;
 
     let template =
         &mut seen.one::<Deployment>("default", "web").context("no deployment")?["spec"]["template"];

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use client::transport::Kind;
 use integration_tests::apart::project;
-use integration_tests::load::Load;
+use integration_tests::load::{Load, expose};
 use integration_tests::members::soon;
 use integration_tests::neighbour::Neighbour;
 use integration_tests::{Cluster, Seen, machine, name, program};
@@ -190,8 +190,13 @@ async fn survives() -> anyhow::Result<()> {
     let third = Joined::skewed("n3", third?, &words, -60)?;
     skewed(&cluster.seen().await?).await?;
     let worker = Joined::new("worker", fourth?, &invitation(&cluster)?)?;
-    cluster.seen().await?.client.create(&map("before")).await?;
+    let seen = cluster.seen().await?;
+    seen.ready_pods("web", 4).await?;
+    let address = expose(&seen, "web").await?;
+    seen.client.create(&map("before")).await?;
+    drop(seen);
 
+    let load = Load::start(&address);
     cluster.kill()?;
     let lost = Instant::now();
     let pki = third.dir.path().join("pki");
@@ -213,24 +218,32 @@ async fn survives() -> anyhow::Result<()> {
     cluster.up()?;
     let back = cluster.client()?;
     back.get::<ConfigMap>("default", &format!("after-{name}")).await?;
+    println!("{} requests while the leader was lost, none failed", load.stop().await?);
 
-    // One that is cut off holds up nobody, and then reads nothing old.
+    let load = Load::start(&address);
+    partition(&back, &client).await?;
+    load.report("a member and its backend are cut off").await;
+    drop((worker, second, third));
+    Ok(())
+}
+
+/// The third machine is cut off: it holds up nobody, and then reads nothing old.
+async fn partition(first: &client::Client, third: &client::Client) -> anyhow::Result<()> {
     machine::output("ip", &["link", "set", "port3", "nomaster"])?;
     let written =
-        async || match tokio::time::timeout(Duration::from_secs(1), back.create(&map("apart")))
+        async || match tokio::time::timeout(Duration::from_secs(1), first.create(&map("apart")))
             .await?
         {
             Err(error) if !error.is_already_exists() => Err(error.into()),
             _ => Ok(()),
         };
-    soon("two of three write", written).await?;
+    soon("the others write", written).await?;
     machine::output("ip", &["link", "set", "port3", "master", "switch"])?;
-    let read = async || match client.get::<ConfigMap>("default", "apart").await {
+    let read = async || match third.get::<ConfigMap>("default", "apart").await {
         Err(error) if !error.is_not_found() => Err(error.into()),
         answer => Ok(answer),
     };
     soon("the third answers again", read).await?.context("it reads what is old")?;
-    drop((worker, second, third));
     Ok(())
 }
 

@@ -2,9 +2,10 @@
 
 use anyhow::ensure;
 use client::Patch;
+use integration_tests::load::{Load, expose};
 use integration_tests::{Cluster, container, machine, uid};
-use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
-use k8s_openapi::api::core::v1::{Node, Pod, Service};
+use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
+use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use serde_json::{Value, json};
 
@@ -35,22 +36,22 @@ pub(super) async fn worker() -> anyhow::Result<()> {
     cordon(true).await?;
     seen.create::<Deployment>(impatient("web")).await?;
     seen.create::<StatefulSet>(impatient("db")).await?;
-    let spec = json!({"selector": {"app": "web"}, "ports": [{"port": 8080}]});
-    seen.create::<Service>(
-        json!({"metadata": {"name": "web", "namespace": "default"}, "spec": spec}),
-    )
-    .await?;
+    seen.create::<DaemonSet>(set("both", &Value::Null)).await?;
     let (web, db) = (seen.ready_pods("web", 1).await?, seen.ready_pods("db", 1).await?);
     cordon(false).await?;
+    seen.ready_pods("both", 2).await?;
+    expose(&seen, "web").await?;
+    let address = expose(&seen, "both").await?;
+    let throughout = Load::start(&address);
 
-    near.machine.run("nft", &["add table inet cut; add chain inet cut out { type filter hook output priority 0; policy drop; }"])?;
-    seen.until("the Service leads to a pod elsewhere, and to no other", |seen| {
+    near.machine.run("nft", &["add table inet cut; add chain inet cut out { type filter hook postrouting priority 0; policy drop; }"])?;
+    seen.until("each Service leads to a pod elsewhere, and to no other", |seen| {
         let slices = seen.all::<EndpointSlice>();
         let all = slices.iter().filter_map(|slice| slice["endpoints"].as_array()).flatten();
         let serving = all
             .filter(|e| e["conditions"]["serving"] == true)
             .filter_map(|e| e["nodeName"].as_str());
-        serving.eq(["n1"]).then_some(())
+        serving.eq(["n1", "n1"]).then_some(())
     })
     .await?;
     ensure!(
@@ -58,11 +59,15 @@ pub(super) async fn worker() -> anyhow::Result<()> {
         "a pod that may still run was replaced"
     );
 
+    let healing = Load::start(&address);
     near.machine.run("nft", &["delete table inet cut"])?;
     renewed(&seen, "db", 1, &db).await?;
     let old = machine::container_processes(
         container(&db[0], "c")["containerID"].as_str().unwrap_or_default(),
     );
     ensure!(old.unwrap_or_default().is_empty(), "db-0 runs twice");
-    renewed(&seen, "web", 1, &web).await.map(drop)
+    renewed(&seen, "web", 1, &web).await?;
+    println!("{} requests since the loss was noticed, none failed", healing.stop().await?);
+    throughout.report("a worker with one of two backends is cut off").await;
+    Ok(())
 }
