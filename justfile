@@ -38,6 +38,11 @@ power-nightly:
     cargo build --workspace --bins
     POWER_CUT=1 cargo test -p integration-tests --test daemons under_cgroup_v2
 
+# a control plane of five loses two machines at once, its leader among them (needs root)
+five-nightly:
+    cargo build --workspace --bins
+    MEMBERS=5 cargo test -p integration-tests --test daemons control_plane_survives_its_leader
+
 # one simulated cluster
 sim seed:
     SEED={{seed}} cargo test -p ironclad-store --test simulation seeds_keep -- --nocapture

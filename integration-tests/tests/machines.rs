@@ -169,16 +169,18 @@ async fn everywhere(
 }
 
 /// Three machines with a control plane each, and clocks a minute apart. The first one leads everything, and is killed.
+/// With `MEMBERS=5` there are two more, one of which is killed with it and stays away.
 async fn survives() -> anyhow::Result<()> {
     machine::output("ip", &["link", "add", "switch", "type", "bridge"])?;
     machine::output("ip", &["addr", "add", "10.77.0.1/24", "dev", "switch"])?;
     machine::output("ip", &["link", "set", "switch", "up"])?;
-    let machines = [2, 3, 4].map(|last| -> anyhow::Result<Neighbour> {
+    let plugged = |last: usize| -> anyhow::Result<Neighbour> {
         let port = format!("port{last}");
         let machine = Neighbour::new(&port, &format!("10.77.0.{last}/24"))?;
         machine::output("ip", &["link", "set", &port, "master", "switch"])?;
         Ok(machine)
-    });
+    };
+    let machines = [2, 3, 4].map(plugged);
     let cluster = Cluster::with_node()?;
     cluster.up()?;
     let dir = cluster.dir().display().to_string();
@@ -189,14 +191,18 @@ async fn survives() -> anyhow::Result<()> {
     let second = Joined::skewed("n2", second?, &words, 60)?;
     let third = Joined::skewed("n3", third?, &words, -60)?;
     skewed(&cluster.seen().await?).await?;
+    let members = std::env::var("MEMBERS").map_or(Ok(3), |text| text.parse::<usize>())?;
+    let more = (4..=members).map(|n| Joined::new(&format!("n{n}"), plugged(n + 1)?, &words));
+    let more = more.collect::<anyhow::Result<Vec<_>>>()?;
     let worker = Joined::new("worker", fourth?, &invitation(&cluster)?)?;
     let seen = cluster.seen().await?;
-    seen.ready_pods("web", 4).await?;
+    seen.ready_pods("web", members + 1).await?;
     let address = expose(&seen, "web").await?;
     seen.client.create(&map("before")).await?;
     drop(seen);
 
     let load = Load::start(&address);
+    more.iter().take(more.len() / 2).try_for_each(Joined::kill)?;
     cluster.kill()?;
     let lost = Instant::now();
     let pki = third.dir.path().join("pki");
@@ -223,7 +229,7 @@ async fn survives() -> anyhow::Result<()> {
     let load = Load::start(&address);
     partition(&back, &client).await?;
     load.report("a member and its backend are cut off").await;
-    drop((worker, second, third));
+    drop((worker, more, second, third));
     Ok(())
 }
 
