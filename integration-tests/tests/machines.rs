@@ -190,6 +190,7 @@ async fn survives() -> anyhow::Result<()> {
     let [second, third, fourth] = machines;
     let second = Joined::skewed("n2", second?, &words, 60)?;
     let third = Joined::skewed("n3", third?, &words, -60)?;
+    store_is_for_members(&dir)?;
     skewed(&cluster.seen().await?).await?;
     let members = std::env::var("MEMBERS").map_or(Ok(3), |text| text.parse::<usize>())?;
     let more = (4..=members).map(|n| Joined::new(&format!("n{n}"), plugged(n + 1)?, &words));
@@ -250,6 +251,18 @@ async fn partition(first: &client::Client, third: &client::Client) -> anyhow::Re
         answer => Ok(answer),
     };
     soon("the third answers again", read).await?.context("it reads what is old")?;
+    Ok(())
+}
+
+/// The store has an authority of its own: not even the administrator's certificate opens it.
+fn store_is_for_members(dir: &str) -> anyhow::Result<()> {
+    let ask = |name: &str, port: u16| {
+        let [cert, key] = ["crt", "key"].map(|end| format!("{dir}/pki/{name}.{end}"));
+        let url = format!("https://10.77.0.1:{port}/health");
+        machine::output("curl", &["-sSkm5", "--noproxy", "*", "--cert", &cert, "--key", &key, &url])
+    };
+    ask("store/member", 2379)?;
+    ensure!(ask("admin", 2379).is_err() && ask("admin", 2380).is_err(), "the store is open");
     Ok(())
 }
 
