@@ -118,6 +118,15 @@ fn lab() -> anyhow::Result<()> {
         soon("the Service answers", || page(machine)).context(machine)?;
     }
 
+    // The cable is pulled, and routes go with it. `machines::cut_off` waits until a cluster notices such a thing.
+    docker.run("docker", &["network", "disconnect", "lab", "worker1"])?;
+    docker.run("docker", &["network", "connect", "--ip", "10.77.0.21", "lab", "worker1"])?;
+    soon("the worker reaches the pods of others again", || {
+        let routes = docker.on("worker1", &["ip", "route"])?;
+        ensure!(routes.contains("via 10.77.0.12 "), "{routes}");
+        page("worker1")
+    })?;
+
     docker.run("docker", &["kill", "control1"])?;
     for verb in ["cordon", "uncordon"] {
         soon("two of three take writes", || {
