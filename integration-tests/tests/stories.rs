@@ -42,6 +42,8 @@ pub(crate) fn trials() -> Vec<Trial> {
 
 async fn tell(file: &Path, node: bool) -> anyhow::Result<()> {
     let cluster = if node { Cluster::with_node()? } else { Cluster::new()? };
+    std::fs::create_dir_all(cluster.dir())?;
+    std::fs::write(cluster.dir().join("ingress.toml"), "external_names = true")?;
     cluster.up()?;
     let mut teller = Teller::new(&cluster).await?;
     if node {

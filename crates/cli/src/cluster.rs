@@ -95,7 +95,7 @@ pub(crate) async fn run(
             proxy_mode: args.proxy_mode,
         };
         let serving = open.map(|_| serving(&pki, &own.name, &own.addresses)).transpose()?;
-        edge(&server, &own.addresses, board, &ctx);
+        edge(&server, layout.settings("ingress")?, &own.addresses, board, &ctx);
         let hub = Hub::Inside(Inside { server: server.clone(), agents, serving });
         node::start(&own, &hub, layout, board, &ctx).await?;
     }
@@ -203,16 +203,25 @@ fn path_text(path: &Path) -> String {
 }
 
 /// The Ingress controller. It runs where the control plane does, since it reads the keys of certificates.
-fn edge(server: &Server, own: &[IpAddr], board: &Board, ctx: &Context) {
-    let listen = |port: u16| node::anywhere(own, port).to_string();
-    let (http, https) = (listen(80), listen(443));
+fn edge(
+    server: &Server,
+    mut config: ingress::Config,
+    own: &[IpAddr],
+    board: &Board,
+    ctx: &Context,
+) {
+    for (listen, port) in [(&mut config.http, 80), (&mut config.https, 443)] {
+        // The default stands for all addresses, also those of IPv6.
+        if *listen == format!("0.0.0.0:{port}") {
+            *listen = node::anywhere(own, port).to_string();
+        }
+    }
     let account = ["system:serviceaccounts", "system:serviceaccounts:kube-system"];
     let user = User::authenticated("system:serviceaccount:kube-system:ingress", &account);
     let channel = server.channel(user);
     supervise("ingress", board, ctx, move |inner| {
         let channel = channel.clone();
-        let (http, https) = (http.clone(), https.clone());
-        let config = ingress::Config { http, https, ..ingress::Config::default() };
+        let config = config.clone();
         async move { ingress::start(&config, channel, inner).await }
     });
 }

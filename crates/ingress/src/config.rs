@@ -22,6 +22,8 @@ pub struct Config {
     pub addresses: Vec<String>,
     /// Whether each request is logged.
     pub access_log: bool,
+    /// Whether a backend may be a Service of type ExternalName, which can publish whatever this machine reaches (CVE-2021-25740).
+    pub external_names: bool,
 }
 
 impl Default for Config {
@@ -33,6 +35,7 @@ impl Default for Config {
             https: "0.0.0.0:443".into(),
             addresses: Vec::new(),
             access_log: false,
+            external_names: false,
         }
     }
 }

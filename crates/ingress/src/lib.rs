@@ -89,7 +89,7 @@ async fn route(config: &Config, channel: Channel, ctx: Context) -> anyhow::Resul
     }
     let certificates = Certificates::default();
     let front = Front::new(certificates.clone(), config.access_log, &ctx);
-    update(&cache, &front, &certificates);
+    update(config, &cache, &front, &certificates);
     let cores = cores::start(&ctx)?;
     for (address, secure) in [(&config.http, false), (&config.https, true)] {
         let tls = secure.then(|| certificates.config());
@@ -99,7 +99,7 @@ async fn route(config: &Config, channel: Channel, ctx: Context) -> anyhow::Resul
     let mut published = BTreeSet::new();
     while !ctx.shutdown.is_cancelled() {
         changes.mark_unchanged();
-        update(&cache, &front, &certificates);
+        update(config, &cache, &front, &certificates);
         publish(config, &cache, &client, &mut published).await;
         tokio::select! {
             () = ctx.shutdown.cancelled() => {}
@@ -121,10 +121,14 @@ fn ours(cache: &Cache) -> Vec<Arc<Ingress>> {
     ours
 }
 
-fn update(cache: &Cache, front: &Front, certificates: &Certificates) {
+fn update(config: &Config, cache: &Cache, front: &Front, certificates: &Certificates) {
     let ingresses = ours(cache);
     certificates.set(&ingresses, &cache.list());
-    let world = World { services: &cache.list(), slices: &cache.list() };
+    let world = World {
+        services: &cache.list(),
+        slices: &cache.list(),
+        external_names: config.external_names,
+    };
     front.set(Routes::new(&ingresses, &world));
 }
 

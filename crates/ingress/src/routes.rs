@@ -81,6 +81,8 @@ pub struct World<'a> {
     pub services: &'a [Arc<Service>],
     /// All slices.
     pub slices: &'a [Arc<EndpointSlice>],
+    /// Whether Services of type ExternalName lead anywhere.
+    pub external_names: bool,
 }
 
 impl World<'_> {
@@ -95,7 +97,7 @@ impl World<'_> {
     /// The host of an ExternalName. That of another Service is its address, since the machine's resolver does not know the name.
     fn external_host(&self, service: &ServiceSpec) -> Option<String> {
         let is_external = service.type_.as_deref() == Some("ExternalName");
-        let host = service.external_name.as_ref().filter(|_| is_external)?;
+        let host = service.external_name.as_ref().filter(|_| is_external && self.external_names)?;
         let inner = match host.split('.').collect::<Vec<_>>()[..] {
             [name, namespace, "svc", ..] => self.service(namespace, name),
             _ => None,
@@ -251,7 +253,10 @@ mod tests {
         let ingresses: Vec<_> = specs.iter().map(ingress).collect();
         let (services, slices): (Vec<_>, Vec<_>) =
             (names.iter().map(service).collect(), names.iter().map(slice).collect());
-        Routes::new(&ingresses, &World { services: &services, slices: &slices })
+        Routes::new(
+            &ingresses,
+            &World { services: &services, slices: &slices, external_names: false },
+        )
     }
 
     fn to(service: &str) -> Value {
@@ -262,6 +267,15 @@ mod tests {
         let path = |(kind, path, service): &(&str, &str, &str)| json!({"pathType": kind, "path": path, "backend": to(service)});
         let paths: Vec<Value> = paths.iter().map(path).collect();
         json!({"host": host, "http": {"paths": paths}})
+    }
+
+    #[test]
+    fn an_external_name_leads_nowhere_unless_allowed() {
+        let spec = json!({"type": "ExternalName", "externalName": "db.example"});
+        let spec: ServiceSpec = serde_json::from_value(spec).unwrap();
+        let world = |external_names| World { services: &[], slices: &[], external_names };
+        assert_eq!(world(crate::Config::default().external_names).external_host(&spec), None);
+        assert_eq!(world(true).external_host(&spec).as_deref(), Some("db.example"));
     }
 
     #[test]
