@@ -136,7 +136,8 @@ fn image() -> anyhow::Result<()> {
     std::fs::create_dir_all(&system)?;
     machine::output("cp", &["-r", "/lib/systemd/system", &system.display().to_string()])?;
     let units = DAEMONS.map(|daemon| format!("ironclad-{daemon}.service"));
-    let words = ["verify", "--man=no", "--root", &place, "renew-ironclad.timer"];
+    let words =
+        ["verify", "--man=no", "--root", &place, "renew-ironclad.timer", "discover-ironclad.timer"];
     let output = Command::new("systemd-analyze").args(words).args(&units).output()?;
     let said = String::from_utf8(output.stderr)?;
     ensure!(output.status.success() && said.is_empty(), "systemd does not like it: {said}");

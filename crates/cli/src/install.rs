@@ -26,7 +26,7 @@ const LOGS: &str = "/var/log/ironclad";
 const ENVIRONMENT: &str = "/etc/ironclad/environment";
 /// There while not all services have started with what they share.
 const OWED: &str = "/etc/ironclad/restart-owed";
-const TIMER: &str = "renew-ironclad.timer";
+const TIMERS: [&str; 2] = ["renew-ironclad.timer", "discover-ironclad.timer"];
 const NODE_NAME: &str = "IRONCLAD_NODE_AGENT__NODE_NAME";
 const NODE_IP: &str = "IRONCLAD_NODE_AGENT__NODE_IP";
 const IMAGE_PROGRAMS: [&str; 2] = ["ironclad-pause", "ironclad-demo"];
@@ -51,6 +51,9 @@ pub(crate) struct Args {
     /// Only renew the certificates that are due, and restart the daemons that run with them: a timer does it daily
     #[arg(long, conflicts_with_all = ["server", "address", "only", "one_process"])]
     certificates: bool,
+    /// Only write down the API servers that commands turn to when this machine's is away: a timer does it every minute
+    #[arg(long, exclusive = true)]
+    discover: bool,
     /// Address under which others reach this machine, or one of each family [default: found out]
     #[arg(long, value_name = "IP,…", value_delimiter = ',', conflicts_with = "server")]
     address: Vec<IpAddr>,
@@ -120,8 +123,10 @@ macro_rules! drop_in {
     };
 }
 
-/// What the units of several daemons have in common, and what renews their certificates.
-const DROP_INS: [(&str, &str); 5] = [
+/// What the units of several daemons have in common, and the timers.
+const DROP_INS: [(&str, &str); 7] = [
+    drop_in!("discover-ironclad.service"),
+    drop_in!("discover-ironclad.timer"),
     drop_in!("renew-ironclad.service"),
     drop_in!("renew-ironclad.timer"),
     drop_in!("ironclad-.service.d/service.conf"),
@@ -231,8 +236,11 @@ fn shared() -> anyhow::Result<Vec<File>> {
 /// Runs `install`.
 pub(crate) fn install(args: &Args) -> anyhow::Result<()> {
     let place = &args.place;
-    place.check()?;
     let layout = place.layout();
+    if args.discover {
+        return target::block(control_plane::remember_servers(&layout));
+    }
+    place.check()?;
     daemon::tls::install_provider();
     let has_units = match Member::open(&layout)? {
         Some(member) => {
@@ -309,14 +317,10 @@ fn apart(args: &Args, layout: &Layout) -> anyhow::Result<()> {
     }
     if args.certificates {
         let renewed = place.certificates(&node, &own, &cluster, false)?;
-        place.in_turn(renewed, |daemon, owed| match owed && place.root.is_none() {
+        return place.in_turn(renewed, |daemon, owed| match owed && place.root.is_none() {
             true => place.systemctl(&["try-restart", &daemon.service()]),
             false => Ok(()),
-        })?;
-        if place.is_live() {
-            target::block(control_plane::remember_servers(layout))?;
-        }
-        return Ok(());
+        });
     }
     place.put_all(&shared()?)?;
     let mut changed = false;
@@ -333,7 +337,7 @@ fn apart(args: &Args, layout: &Layout) -> anyhow::Result<()> {
         }
         Ok(())
     })?;
-    place.start(TIMER, false)?;
+    TIMERS.iter().try_for_each(|timer| place.start(timer, false))?;
     if !place.is_live() {
         return Ok(());
     }
@@ -433,8 +437,8 @@ pub(crate) fn uninstall(args: &Remove) -> anyhow::Result<()> {
     files.push(format!("{UNITS}/ironclad-node-agent.service.d"));
     files.extend(DROP_INS.map(|(name, _)| format!("{UNITS}/{name}")));
     let now = if place.root.is_none() { &["--now"][..] } else { &[] };
-    if place.at(UNITS).join(TIMER).exists() {
-        place.systemctl(&[&["disable", "--quiet"], now, &[TIMER]].concat())?;
+    for timer in TIMERS.into_iter().filter(|timer| place.at(UNITS).join(timer).exists()) {
+        place.systemctl(&[&["disable", "--quiet"], now, &[timer]].concat())?;
     }
     // Who needs others goes first.
     for name in names.rev() {
