@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use client::transport::Kind;
 use integration_tests::apart::project;
-use integration_tests::load::Load;
+use integration_tests::load::{Load, expose};
 use integration_tests::members::soon;
 use integration_tests::neighbour::Neighbour;
 use integration_tests::{Cluster, Seen, machine, name, program};
@@ -169,16 +169,18 @@ async fn everywhere(
 }
 
 /// Three machines with a control plane each, and clocks a minute apart. The first one leads everything, and is killed.
+/// With `MEMBERS=5` there are two more, one of which is killed with it and stays away.
 async fn survives() -> anyhow::Result<()> {
     machine::output("ip", &["link", "add", "switch", "type", "bridge"])?;
     machine::output("ip", &["addr", "add", "10.77.0.1/24", "dev", "switch"])?;
     machine::output("ip", &["link", "set", "switch", "up"])?;
-    let machines = [2, 3, 4].map(|last| -> anyhow::Result<Neighbour> {
+    let plugged = |last: usize| -> anyhow::Result<Neighbour> {
         let port = format!("port{last}");
         let machine = Neighbour::new(&port, &format!("10.77.0.{last}/24"))?;
         machine::output("ip", &["link", "set", &port, "master", "switch"])?;
         Ok(machine)
-    });
+    };
+    let machines = [2, 3, 4].map(plugged);
     let cluster = Cluster::with_node()?;
     cluster.up()?;
     let dir = cluster.dir().display().to_string();
@@ -188,10 +190,20 @@ async fn survives() -> anyhow::Result<()> {
     let [second, third, fourth] = machines;
     let second = Joined::skewed("n2", second?, &words, 60)?;
     let third = Joined::skewed("n3", third?, &words, -60)?;
+    store_is_for_members(&dir)?;
     skewed(&cluster.seen().await?).await?;
+    let members = std::env::var("MEMBERS").map_or(Ok(3), |text| text.parse::<usize>())?;
+    let more = (4..=members).map(|n| Joined::new(&format!("n{n}"), plugged(n + 1)?, &words));
+    let more = more.collect::<anyhow::Result<Vec<_>>>()?;
     let worker = Joined::new("worker", fourth?, &invitation(&cluster)?)?;
-    cluster.seen().await?.client.create(&map("before")).await?;
+    let seen = cluster.seen().await?;
+    seen.ready_pods("web", members + 1).await?;
+    let address = expose(&seen, "web").await?;
+    seen.client.create(&map("before")).await?;
+    drop(seen);
 
+    let load = Load::start(&address);
+    more.iter().take(more.len() / 2).try_for_each(Joined::kill)?;
     cluster.kill()?;
     let lost = Instant::now();
     let pki = third.dir.path().join("pki");
@@ -213,24 +225,44 @@ async fn survives() -> anyhow::Result<()> {
     cluster.up()?;
     let back = cluster.client()?;
     back.get::<ConfigMap>("default", &format!("after-{name}")).await?;
+    println!("{} requests while the leader was lost, none failed", load.stop().await?);
 
-    // One that is cut off holds up nobody, and then reads nothing old.
+    let load = Load::start(&address);
+    partition(&back, &client).await?;
+    load.report("a member and its backend are cut off").await;
+    drop((worker, more, second, third));
+    Ok(())
+}
+
+/// The third machine is cut off: it holds up nobody, and then reads nothing old.
+async fn partition(first: &client::Client, third: &client::Client) -> anyhow::Result<()> {
     machine::output("ip", &["link", "set", "port3", "nomaster"])?;
     let written =
-        async || match tokio::time::timeout(Duration::from_secs(1), back.create(&map("apart")))
+        async || match tokio::time::timeout(Duration::from_secs(1), first.create(&map("apart")))
             .await?
         {
             Err(error) if !error.is_already_exists() => Err(error.into()),
             _ => Ok(()),
         };
-    soon("two of three write", written).await?;
+    soon("the others write", written).await?;
     machine::output("ip", &["link", "set", "port3", "master", "switch"])?;
-    let read = async || match client.get::<ConfigMap>("default", "apart").await {
+    let read = async || match third.get::<ConfigMap>("default", "apart").await {
         Err(error) if !error.is_not_found() => Err(error.into()),
         answer => Ok(answer),
     };
     soon("the third answers again", read).await?.context("it reads what is old")?;
-    drop((worker, second, third));
+    Ok(())
+}
+
+/// The store has an authority of its own: not even the administrator's certificate opens it.
+fn store_is_for_members(dir: &str) -> anyhow::Result<()> {
+    let ask = |name: &str, port: u16| {
+        let [cert, key] = ["crt", "key"].map(|end| format!("{dir}/pki/{name}.{end}"));
+        let url = format!("https://10.77.0.1:{port}/health");
+        machine::output("curl", &["-sSkm5", "--noproxy", "*", "--cert", &cert, "--key", &key, &url])
+    };
+    ask("store/member", 2379)?;
+    ensure!(ask("admin", 2379).is_err() && ask("admin", 2380).is_err(), "the store is open");
     Ok(())
 }
 
