@@ -199,10 +199,13 @@ impl Agent {
         loop {
             let mut events = self.shared.runtime.events();
             let mut wait = RELIST_FIRST;
+            // One timer over all events, or a busy node would never get to it.
+            let mut relist = Box::pin(tokio::time::sleep(wait));
             loop {
                 let event = tokio::select! {
                     event = events.next() => event,
-                    () = tokio::time::sleep(wait) => {
+                    () = &mut relist => {
+                        relist.set(tokio::time::sleep(RELIST));
                         if std::mem::replace(&mut wait, RELIST) == RELIST_FIRST {
                             self.shared.inboxes.lock().values().for_each(|inbox| inbox.wake.notify_one());
                         }
