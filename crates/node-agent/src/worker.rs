@@ -156,6 +156,8 @@ pub(crate) struct Worker {
     in_the_way: HashSet<String>,
     /// When what it refers to was read last by us; an agent that adopts a pod has yet to.
     refreshed: Option<Duration>,
+    /// Since the last wait, something was tried whose failure wakes nobody.
+    unsure: bool,
 }
 
 impl Worker {
@@ -182,6 +184,7 @@ impl Worker {
             freed: false,
             in_the_way: HashSet::new(),
             refreshed,
+            unsure: false,
         }
     }
 
@@ -202,7 +205,9 @@ impl Worker {
                 Ok(Next::Again) => RETRY_MOST,
                 Ok(Next::Wait(wait)) => {
                     backoff.reset();
-                    wait.unwrap_or(RESYNC).min(RESYNC)
+                    let most =
+                        if std::mem::take(&mut self.unsure) { sources::POLL } else { RESYNC };
+                    wait.unwrap_or(most).min(most)
                 }
                 Err(error) => {
                     tracing::warn!(pod = self.uid, %error, "pod not synced yet");
@@ -440,7 +445,7 @@ impl Worker {
         }
         if let Some(patch) = change(said, &wanted) {
             self.shared.reporter.put(shown, patch, self.inbox.clone());
-            self.said = Some(wanted);
+            (self.said, self.unsure) = (Some(wanted), true);
         }
     }
 

@@ -293,7 +293,10 @@ impl Worker {
         if wanted != self.bounds {
             match self.bound(pod) {
                 Ok(()) => self.bounds = wanted,
-                Err(error) => self.tell(pod, None, "Warning", "ResizeError", error.to_string()),
+                Err(error) => {
+                    self.unsure = true;
+                    self.tell(pod, None, "Warning", "ResizeError", error.to_string());
+                }
             }
         }
     }

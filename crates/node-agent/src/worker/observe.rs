@@ -24,6 +24,7 @@ impl Worker {
             let behind = seen.containers.iter().any(runs)
                 || seen.sandboxes.iter().any(|s| s.ready && exits.contains_key(&s.id));
             if !behind || waited >= EXIT_WAIT {
+                self.unsure |= behind;
                 // Their end may have been reported: however far the runtime is behind, they do not run again.
                 for run in seen.containers.iter_mut().filter(|run| run.state == State::Running) {
                     exits.remove(&run.id).into_iter().for_each(|end| run.end(end));

@@ -19,7 +19,7 @@ use crate::pod::{RuntimePod, namespace};
 use crate::volumes;
 
 /// How often is asked for what no watch tells of, or what could not be read.
-const POLL: Duration = Duration::from_secs(10);
+pub(super) const POLL: Duration = Duration::from_secs(10);
 
 /// The watches of a node, by object.
 pub(crate) type Watches = HashMap<(Kind, Key), Watch>;
