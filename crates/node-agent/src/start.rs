@@ -407,6 +407,8 @@ impl Starter {
         if !wish.mounts.iter().any(|mount| mount.container_path == "/etc/hosts") {
             let hosts = dir.join("etc-hosts");
             std::fs::write(&hosts, self.hosts(pod, ips))?;
+            // Whatever our umask is, every user of the container resolves names by it.
+            std::fs::set_permissions(&hosts, std::os::unix::fs::PermissionsExt::from_mode(0o644))?;
             wish.mounts.push(Mount {
                 relabel: true,
                 host_path: hosts.display().to_string(),

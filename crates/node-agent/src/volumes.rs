@@ -614,7 +614,8 @@ fn empty(dir: &Path, medium: &Medium, bytes: Option<i64>, group: Option<u32>) ->
     if group.is_some() {
         chown(dir, None, group)?;
     }
-    fs::set_permissions(dir, fs::Permissions::from_mode(0o777 | setgid))
+    let sticky = if *medium == Medium::Memory { 0o1000 } else { 0 };
+    fs::set_permissions(dir, fs::Permissions::from_mode(0o777 | setgid | sticky))
 }
 
 /// Checks that a path of the node is of the type asked for, and makes it where that says so.
