@@ -287,6 +287,7 @@ async fn join(config: &Config, channel: Channel, ctx: &Context) -> anyhow::Resul
     bound_pods(&mut settings, &runtime, &machine).await?;
     let mut facts = node::facts(&settings, &machine);
     facts.image_dir = runtime.image_dir().await.unwrap_or(facts.image_dir);
+    facts.runtime = runtime.health().await?.version.split("://").take(1).collect();
     let pods = config.data_dir.join("pods");
     // Secrets below it are open to whoever a container runs as. They are not for users of the machine.
     std::fs::create_dir_all(&pods)

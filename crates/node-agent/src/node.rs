@@ -112,6 +112,7 @@ pub fn facts(settings: &Settings, machine: &Machine) -> NodeFacts {
         cluster_domain: settings.cluster_domain.clone(),
         resolver: machine.resolver.clone(),
         cgroup_root: settings.cgroup_root.clone(),
+        runtime: String::new(),
         image_dir: settings.data_dir.clone(),
         log_dir: settings.log_dir.clone(),
     }

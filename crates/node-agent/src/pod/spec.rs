@@ -47,6 +47,8 @@ pub struct NodeFacts {
     pub cluster_domain: String,
     /// The node's own resolver settings, for pods that use them.
     pub resolver: Dns,
+    /// The runtime's name, with which ids of containers begin.
+    pub runtime: String,
     /// Cgroup of all pods.
     pub cgroup_root: String,
     /// Where the runtime keeps images, which may be on a disk of its own.

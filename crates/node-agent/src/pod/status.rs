@@ -580,4 +580,12 @@ mod tests {
         let status = json!(of(&one("Always"), &seen(vec![run]), &Local::default()));
         assert_eq!(status["containerStatuses"][0]["user"]["linux"], user);
     }
+
+    #[test]
+    fn ids_of_containers_name_their_runtime() {
+        let node = NodeFacts { runtime: "cri-o".into(), ..node() };
+        let seen = seen(vec![run("c", 0, State::Running, 0)]);
+        let status = json!(status(&one("Always"), &seen, &Local::default(), &node, at(10)));
+        assert_eq!(status["containerStatuses"][0]["containerID"], "cri-o://c-0");
+    }
 }

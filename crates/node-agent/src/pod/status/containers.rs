@@ -13,12 +13,10 @@ use crate::pod::spec::{NodeFacts, recursive, stop_signal};
 use crate::pod::sync::Why;
 use crate::pod::{Container, Role, State, name, namespace, uid};
 
-const SCHEME: &str = "containerd://";
-
 impl Look<'_> {
     pub(super) fn container(&self, role: Role, container: &ContainerSpec) -> ContainerStatus {
         let latest = self.seen.latest(&container.name);
-        let previous = self.seen.previous(&container.name).map(terminated);
+        let previous = self.seen.previous(&container.name).map(|run| terminated(run, self.node));
         let (state, last_state) = self.state(role, container, latest, previous);
         let running = latest.filter(|c| c.state == State::Running && state.running.is_some());
         let started = running.is_some_and(|run| self.started(container, run));
@@ -31,7 +29,7 @@ impl Look<'_> {
         let image = container.image.clone().unwrap_or_default();
         ContainerStatus {
             name: container.name.clone(),
-            container_id: latest.map(|run| format!("{SCHEME}{}", run.id)),
+            container_id: latest.map(|run| container_id(run, self.node)),
             image: latest.map_or(image, |run| run.image.clone()),
             image_id: latest.map(|run| run.image_id.clone()).unwrap_or_default(),
             restart_count: latest.map_or(0, |run| i32::try_from(run.attempt).unwrap_or(i32::MAX)),
@@ -75,7 +73,7 @@ impl Look<'_> {
                 (waiting("ContainerStatusUnknown", unknown), previous)
             }
             State::Exited => {
-                let end = terminated(run);
+                let end = terminated(run, self.node);
                 if !self.comes_back(role, container, run) {
                     return (end, previous);
                 }
@@ -148,8 +146,13 @@ impl Look<'_> {
     fn told(&self, run: &Container) -> Option<&ContainerStatus> {
         let status = self.pod.status.as_ref()?;
         let lists = [&status.container_statuses, &status.init_container_statuses];
-        let id = format!("{SCHEME}{}", run.id);
-        lists.into_iter().flatten().flatten().find(|s| s.container_id.as_ref() == Some(&id))
+        // An older agent may have had another name for the runtime.
+        let end = format!("://{}", run.id);
+        lists
+            .into_iter()
+            .flatten()
+            .flatten()
+            .find(|s| s.container_id.as_ref().is_some_and(|id| id.ends_with(&end)))
     }
 }
 
@@ -159,11 +162,15 @@ fn waiting(reason: &str, message: &str) -> ContainerState {
     ContainerState { waiting: Some(waiting), ..Default::default() }
 }
 
-fn terminated(run: &Container) -> ContainerState {
+fn container_id(run: &Container, node: &NodeFacts) -> String {
+    format!("{}://{}", node.runtime, run.id)
+}
+
+fn terminated(run: &Container, node: &NodeFacts) -> ContainerState {
     let usual = if run.exit_code == 0 { "Completed" } else { "Error" };
     let reason = if run.reason.is_empty() { usual } else { &run.reason };
     let terminated = ContainerStateTerminated {
-        container_id: Some(format!("{SCHEME}{}", run.id)),
+        container_id: Some(container_id(run, node)),
         exit_code: run.exit_code,
         reason: Some(reason.to_owned()),
         message: (!run.message.is_empty()).then(|| run.message.clone()),
