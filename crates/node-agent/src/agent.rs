@@ -29,7 +29,7 @@ const SERVER_WAIT: Duration = Duration::from_secs(3);
 const RETRY_FIRST: Duration = Duration::from_millis(100);
 const RETRY_MOST: Duration = Duration::from_secs(10);
 
-/// Records as events that the agent starts, and how the node's conditions change.
+/// Records as events that the agent starts, that the machine was rebooted, and how the node's conditions change.
 fn tell_of_node(shared: &Shared) {
     let (events, name) = (shared.events.clone(), shared.node.name.clone());
     events.record(of_node(&name), "Normal", "Starting", "Starting kubelet.");
@@ -39,7 +39,16 @@ fn tell_of_node(shared: &Shared) {
             all.into_iter().flatten().filter_map(|c| c.reason.as_ref()?.strip_prefix("Kubelet"));
         own.map(|reason| format!("Node{reason}")).collect()
     };
+    let boot_id = |node: Option<&Node>| -> Option<String> {
+        Some(node?.status.as_ref()?.node_info.as_ref()?.boot_id.clone()).filter(|id| !id.is_empty())
+    };
     shared.cache.on_change::<Node>(move |change| {
+        if let (Some(old), Some(new)) = (boot_id(change.old_as()), boot_id(change.new_as()))
+            && old != new
+        {
+            let text = format!("Node {name} has been rebooted, boot id: {new}");
+            events.record(of_node(&name), "Warning", "Rebooted", text);
+        }
         let before = reasons(change.old_as());
         for reason in reasons(change.new_as()).iter().filter(|now| !before.contains(now)) {
             let text = format!("Node {name} status is now: {reason}");

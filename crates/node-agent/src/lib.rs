@@ -284,7 +284,8 @@ async fn join(config: &Config, channel: Channel, ctx: &Context) -> anyhow::Resul
         .kind::<Service>(Select::all())
         .start(ctx);
     let machine = Machine::read(&config.data_dir);
-    bound_pods(&mut settings, &runtime, &machine).await?;
+    let events = Recorder::start(client.clone(), "kubelet", &name, ctx);
+    bound_pods(&mut settings, &runtime, &machine, &events).await?;
     let mut facts = node::facts(&settings, &machine);
     facts.image_dir = runtime.image_dir().await.unwrap_or(facts.image_dir);
     facts.runtime = runtime.health().await?.version.split("://").take(1).collect();
@@ -296,7 +297,6 @@ async fn join(config: &Config, channel: Channel, ctx: &Context) -> anyhow::Resul
         })
         .with_context(|| format!("create {}", pods.display()))?;
     let drivers = Arc::new(drivers::Drivers::new(&config.data_dir));
-    let events = Recorder::start(client.clone(), "kubelet", &name, ctx);
     let mut volumes = volumes::Volumes::new(
         pods,
         client.clone(),
@@ -341,6 +341,7 @@ async fn bound_pods(
     settings: &mut node::Settings,
     runtime: &Runtime,
     machine: &Machine,
+    events: &Recorder,
 ) -> anyhow::Result<()> {
     if runtime.wants_slices().await? {
         settings.cgroup_root = cgroup::slice::named(&settings.cgroup_root);
@@ -350,6 +351,9 @@ async fn bound_pods(
     }
     if let Err(error) = cgroup::make(&settings.cgroup_root, &settings.reserve.limits(machine)?) {
         tracing::warn!(%error, "the kernel does not hold pods together to what they may have");
+    } else {
+        let text = "Updated Node Allocatable limit across pods";
+        events.record(image_gc::of_node(&settings.name), "Normal", "NodeAllocatableEnforced", text);
     }
     Ok(())
 }

@@ -77,3 +77,4 @@ soon GET events -> 200 "~is too long (64 characters is the max"
 
 ## The node tells how it fares
 soon GET /api/v1/events?fieldSelector=involvedObject.name=n1 -> 200 ["~Starting kubelet.", "~Node n1 status is now: NodeReady", "..."]
+soon GET /api/v1/events?fieldSelector=reason=NodeAllocatableEnforced -> 200 ["~Updated Node Allocatable limit across pods", "..."]
