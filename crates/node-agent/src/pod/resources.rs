@@ -268,17 +268,44 @@ pub fn busiest(spec: &PodSpec, own: impl Fn(&Container) -> i64) -> i64 {
     most.max(apps.saturating_add(beside))
 }
 
-/// What a pod's status says that it has: what it asks for as a whole, or else what its containers and its overhead come to.
+/// What a pod's status says that it has: its overhead, and what it asks for as a whole or else what its containers come to.
 #[must_use]
-pub fn total(spec: &PodSpec) -> ResourceRequirements {
-    spec.resources.clone().unwrap_or_else(|| {
-        let (requests, mut limits) = (sum(spec, |c| parts(c).0), sum(spec, |c| parts(c).1));
-        // One container that may take any amount leaves the pod without a limit.
-        limits
-            .retain(|name, _| containers(spec).all(|(_, c)| quantity(parts(c).1, name).is_some()));
-        let [requests, limits] = [requests, limits].map(|list| (!list.is_empty()).then_some(list));
-        ResourceRequirements { requests, limits, claims: None }
-    })
+pub fn total(spec: &PodSpec, is_running: bool) -> ResourceRequirements {
+    if let Some(own) = &spec.resources {
+        return with_overhead(spec, own.clone(), 1);
+    }
+    let (requests, mut limits) = (sum(spec, |c| parts(c).0), sum(spec, |c| parts(c).1));
+    // A running pod shows its cgroup, which has no limit where one container may take any amount.
+    limits.retain(|name, _| {
+        let mut limited = containers(spec).map(|(_, c)| quantity(parts(c).1, name).is_some());
+        if is_running { limited.all(|is| is) } else { limited.any(|is| is) }
+    });
+    let [requests, limits] = [requests, limits].map(|list| (!list.is_empty()).then_some(list));
+    ResourceRequirements { requests, limits, claims: None }
+}
+
+/// Adds a pod's overhead to its own resources, or with a `sign` of -1 takes it away again.
+#[must_use]
+pub fn with_overhead(
+    spec: &PodSpec,
+    mut own: ResourceRequirements,
+    sign: i64,
+) -> ResourceRequirements {
+    for (name, written) in own.requests.iter_mut().chain(&mut own.limits).flatten() {
+        if let (Ok(amount), Some(more)) =
+            (Quantity::parse(&written.0), quantity(spec.overhead.as_ref(), name))
+        {
+            let milli = amount.milli_value().saturating_add(more.milli_value() * sign);
+            *written = written_like(written, milli.max(0));
+        }
+    }
+    own
+}
+
+/// So many thousandths, in binary units if `other` is.
+fn written_like(other: &Text, milli: i64) -> Text {
+    let amount = Quantity::of_milli(milli);
+    Text(if other.0.ends_with('i') { binary(amount.value()) } else { amount.to_string() })
 }
 
 fn sum(spec: &PodSpec, own: fn(&Container) -> Option<&List>) -> List {
@@ -286,11 +313,7 @@ fn sum(spec: &PodSpec, own: fn(&Container) -> Option<&List>) -> List {
     let sums = named.map(|(name, written)| {
         let milli = |list: Option<&List>| quantity(list, name).map_or(0, Quantity::milli_value);
         let sum = busiest(spec, |c| milli(own(c))).saturating_add(milli(spec.overhead.as_ref()));
-        let sum = Quantity::of_milli(sum);
-        (
-            name.clone(),
-            Text(if written.0.ends_with('i') { binary(sum.value()) } else { sum.to_string() }),
-        )
+        (name.clone(), written_like(written, sum))
     });
     sums.collect()
 }
@@ -449,7 +472,12 @@ mod tests {
         pod.containers
             .extend(spec(&[("cpu", "400m"), ("memory", "1Mi")], &[("cpu", "1")]).containers);
         let want = spec(&[("cpu", "1"), ("memory", "1025Mi")], &[("cpu", "2")]);
-        assert_eq!(Some(total(&pod)), want.containers[0].resources);
+        assert_eq!(Some(total(&pod, true)), want.containers[0].resources);
+        assert_eq!(total(&pod, false).limits.unwrap()["memory"].0, "1Gi");
+        pod.resources = Some(total(&pod, true));
+        pod.overhead = Some([("memory".to_owned(), Text("2Mi".into()))].into());
+        assert_eq!(total(&pod, true).requests.unwrap()["memory"].0, "1027Mi");
+        assert_eq!(Some(with_overhead(&pod, total(&pod, true), -1)), pod.resources);
     }
 
     #[test]

@@ -72,7 +72,7 @@ pub fn status(
         let list: Vec<ContainerStatus> = part.into_iter().map(|(_, status)| status).collect();
         (!list.is_empty() && !refused).then_some(list)
     };
-    let (ips, resources) = (look.ips(&old), (!untaken).then(|| total(spec)));
+    let (ips, resources) = (look.ips(&old), (!untaken).then(|| total(spec, phase == "Running")));
     let (reason, message) = match &local.evicted {
         Some((reason, message)) => (Some(reason.clone()), Some(message.clone())),
         None if final_phase.is_some() => (old.reason.clone(), old.message.clone()),
