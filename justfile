@@ -33,6 +33,11 @@ kills-nightly:
     cargo build --workspace --bins
     KILLS=500 REPLICAS=100 cargo test -p integration-tests --test daemons outlives_what_is_killed
 
+# 110 pods are replaced for ten minutes, and leave nothing behind (needs root)
+churn-nightly:
+    cargo build --workspace --bins
+    KILLS=0 CHURN_S=600 REPLICAS=110 cargo test -p integration-tests --test daemons outlives_what_is_killed
+
 # pods and their cluster outlive a power cut and a clock that jumps, in a virtual machine (needs root)
 power-nightly:
     cargo build --workspace --bins

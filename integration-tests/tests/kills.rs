@@ -1,5 +1,5 @@
 //! The programs of a node are killed again and again while its pods are replaced: in the end what should run runs, and nothing
-//! is there that no pod owns. `KILLS=500 REPLICAS=100` is for a night.
+//! is there that no pod owns. `KILLS=500 REPLICAS=100` is for a night, as is `CHURN_S=600`: seconds of replacing without kills.
 #![allow(clippy::disallowed_methods)] // a test as a whole
 
 use std::collections::BTreeSet;
@@ -18,6 +18,8 @@ use serde_json::{Value, json};
 const KILLS: u64 = 30;
 /// The longest time between two kills. It differs each time, so that each finds pods at another point of their lives.
 const BETWEEN_MS: u64 = 900;
+/// How often pods are replaced while nothing is killed.
+const CHURN_PERIOD_S: u64 = 20;
 const REPLICAS: u64 = 4;
 /// How long the node may take to clean up after all pods are gone: it is sure of what is left behind only after minutes.
 const CLEAN: Duration = Duration::from_secs(240);
@@ -101,6 +103,14 @@ fn held(cluster: &Cluster) -> anyhow::Result<BTreeSet<String>> {
     Ok(held)
 }
 
+async fn replace_pods(client: &client::Client, n: u64) -> anyhow::Result<()> {
+    let round = json!([{
+        "op": "replace", "path": "/spec/template/spec/containers/0/env/0/value", "value": n.to_string(),
+    }]);
+    client.patch::<Deployment>("default", "web", "", Patch::Json(round)).await?;
+    Ok(())
+}
+
 async fn kills() -> anyhow::Result<()> {
     let (kills, replicas) = (asked("KILLS", KILLS)?, asked("REPLICAS", REPLICAS)?);
     let cluster = Cluster::with_node()?;
@@ -109,10 +119,7 @@ async fn kills() -> anyhow::Result<()> {
     let mut seen = cluster.seen().await?;
     seen.create::<Deployment>(deployment(replicas)).await?;
     for n in 1..=kills {
-        let round = json!([{
-            "op": "replace", "path": "/spec/template/spec/containers/0/env/0/value", "value": n.to_string(),
-        }]);
-        seen.client.patch::<Deployment>("default", "web", "", Patch::Json(round)).await?;
+        replace_pods(&seen.client, n).await?;
         tokio::time::sleep(Duration::from_millis(n * 317 % BETWEEN_MS)).await;
         let one_of = |pids: Vec<i32>| pids.get(n as usize % pids.len().max(1)).copied();
         let victim = match n % 4 {
@@ -131,6 +138,10 @@ async fn kills() -> anyhow::Result<()> {
         };
         // It may just have ended by itself.
         let _gone = victim.map(|pid| machine::kill(&[pid]));
+    }
+    for n in 1..=asked("CHURN_S", 0)? / CHURN_PERIOD_S {
+        tokio::time::sleep(Duration::from_secs(CHURN_PERIOD_S)).await;
+        replace_pods(&seen.client, kills + n).await?;
     }
     // Each ten of them may take as long as one.
     for more in (0..=replicas / 10).rev() {
