@@ -72,7 +72,7 @@ pub fn status(
         let list: Vec<ContainerStatus> = part.into_iter().map(|(_, status)| status).collect();
         (!list.is_empty() && !refused).then_some(list)
     };
-    let (ips, resources) = (look.ips(&old), (!untaken).then(|| total(spec)));
+    let (ips, resources) = (look.ips(&old), (!untaken).then(|| total(spec, phase == "Running")));
     let (reason, message) = match &local.evicted {
         Some((reason, message)) => (Some(reason.clone()), Some(message.clone())),
         None if final_phase.is_some() => (old.reason.clone(), old.message.clone()),
@@ -579,5 +579,13 @@ mod tests {
         run.user = serde_json::from_value(user.clone()).unwrap();
         let status = json!(of(&one("Always"), &seen(vec![run]), &Local::default()));
         assert_eq!(status["containerStatuses"][0]["user"]["linux"], user);
+    }
+
+    #[test]
+    fn ids_of_containers_name_their_runtime() {
+        let node = NodeFacts { runtime: "cri-o".into(), ..node() };
+        let seen = seen(vec![run("c", 0, State::Running, 0)]);
+        let status = json!(status(&one("Always"), &seen, &Local::default(), &node, at(10)));
+        assert_eq!(status["containerStatuses"][0]["containerID"], "cri-o://c-0");
     }
 }
