@@ -2,7 +2,8 @@
 
 use anyhow::ensure;
 use client::Patch;
-use integration_tests::load::{Load, expose};
+use integration_tests::load::{Load, expose, fetch};
+use integration_tests::members::soon;
 use integration_tests::{Cluster, container, machine, uid};
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
 use k8s_openapi::api::core::v1::{Node, Pod};
@@ -59,6 +60,11 @@ pub(super) async fn worker() -> anyhow::Result<()> {
         "a pod that may still run was replaced"
     );
 
+    let all_answered = async || {
+        let many = futures::future::try_join_all((0..20).map(|_| fetch(&address, "/")));
+        tokio::time::timeout(std::time::Duration::from_secs(1), many).await?
+    };
+    soon("the proxy has heard of it too", all_answered).await?;
     let healing = Load::start(&address);
     near.machine.run("nft", &["delete table inet cut"])?;
     renewed(&seen, "db", 1, &db).await?;

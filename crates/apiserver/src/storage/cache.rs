@@ -314,6 +314,7 @@ impl Cache {
             shelf.apply(of_shelf);
             touched.push((shelf, last.revision));
         }
+        // Only after the alarms: a watcher that still sleeps may make a bookmark of this revision.
         self.reached(revision);
         for (shelf, at) in touched {
             shelf.reached.send_replace(at);
