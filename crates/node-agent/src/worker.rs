@@ -438,8 +438,13 @@ impl Worker {
         if mirror.is_none() && self.shared.statics.has(&self.uid) {
             return; // nobody to tell yet
         }
-        let wanted = status(pod, seen, &self.local, &self.shared.node, now);
+        let mut wanted = status(pod, seen, &self.local, &self.shared.node, now);
         let said = self.said.as_ref().or(pod.status.as_ref());
+        // A pod that has ended keeps its address, also if it was so quick that the API server has not shown it yet.
+        let has_ended = matches!(wanted.phase.as_deref(), Some("Succeeded" | "Failed"));
+        if let Some(said) = said.filter(|_| has_ended && wanted.pod_ip.is_none()) {
+            (wanted.pod_ip, wanted.pod_ips) = (said.pod_ip.clone(), said.pod_ips.clone());
+        }
         if let Some((reason, text)) = resized(pod, said, &wanted) {
             self.tell(pod, None, "Normal", reason, text);
         }

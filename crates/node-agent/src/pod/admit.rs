@@ -300,10 +300,8 @@ pub fn as_given(pod: &Pod) -> Option<Pod> {
     let spec = pod.spec.as_ref()?;
     // Of a pod without resources of its own, the status has only sums.
     let of_pod = spec.resources.as_ref().and_then(|own| {
-        let differs = |given: &ResourceRequirements| !same(Some(given), Some(own));
-        // Older agents left the overhead out.
-        let told = status.resources.clone().filter(differs)?;
-        Some(super::resources::with_overhead(spec, told, -1)).filter(differs)
+        let given = super::resources::with_overhead(spec, status.resources.clone()?, -1);
+        (!same(Some(&given), Some(own))).then_some(given)
     });
     if of_pod.is_none() && !containers(spec).any(|(_, c)| given(c).is_some()) {
         return None;
