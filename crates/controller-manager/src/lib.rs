@@ -260,6 +260,7 @@ pub fn kinds(client: &Client) -> CacheBuilder {
                 .index("owner", owner_uids)
                 .index("namespace", namespace_of)
                 .index("orphans", orphaned)
+                .index("label", pods::labels_of)
                 .index("node", node)
                 .index("stage", controllers::podgc::stage_of)
                 .index("claim", claims_of)

@@ -215,6 +215,27 @@ pub fn orphans(cache: &Cache, namespace: &str, selector: Option<&LabelSelector>)
     orphans
 }
 
+/// Index function: each label of a pod, as `namespace/key=value`.
+pub(crate) fn labels_of(pod: &Pod) -> Vec<String> {
+    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    let labels = pod.metadata.labels.iter().flatten();
+    labels.map(|(key, value)| format!("{namespace}/{key}={value}")).collect()
+}
+
+/// The pods of a namespace that a selector has to be tried on: those with the rarest of the labels that it requires, or all if
+/// it requires none. Each pod that is looked at has to be parsed.
+pub(crate) fn candidates<'a>(
+    cache: &Cache,
+    namespace: &str,
+    required: impl Iterator<Item = (&'a String, &'a String)>,
+) -> Vec<Arc<Pod>> {
+    let labels = required.map(|(key, value)| format!("{namespace}/{key}={value}"));
+    match labels.min_by_key(|label| cache.count_at::<Pod>("label", label)) {
+        Some(rarest) => cache.find("label", &rarest),
+        None => cache.find("namespace", namespace),
+    }
+}
+
 /// A count, or a share of `whole` in percent, rounded up; `or` if there is none or it can't be read.
 #[must_use]
 pub fn share(of: Option<&IntOrString>, whole: i32, or: i32) -> i32 {
@@ -309,5 +330,28 @@ mod tests {
         let mut pods = vec![&placed, &loose];
         rank_for_deletion(&mut pods);
         assert!(pods[0].spec.is_none());
+    }
+
+    #[test]
+    fn only_pods_with_the_rarest_label_are_looked_at() {
+        let pod = |namespace: &str, app: &str| -> Pod {
+            let labels = json!({"all": "yes", "app": app});
+            let metadata = json!({"namespace": namespace, "name": app, "labels": labels});
+            serde_json::from_value(json!({"metadata": metadata})).unwrap()
+        };
+        let select = client::Select::<Pod>::all()
+            .index("namespace", client::cache::namespace_of)
+            .index("label", labels_of);
+        let cache =
+            Cache::fixed().with(select, vec![pod("a", "web"), pod("a", "db"), pod("b", "web")]);
+        for (required, count) in [
+            (json!({}), 2),
+            (json!({"all": "yes"}), 2),
+            (json!({"all": "yes", "app": "web"}), 1),
+            (json!({"app": "other"}), 0),
+        ] {
+            let required: BTreeMap<String, String> = serde_json::from_value(required).unwrap();
+            assert_eq!(candidates(&cache, "a", required.iter()).len(), count, "{required:?}");
+        }
     }
 }

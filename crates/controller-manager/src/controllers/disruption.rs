@@ -17,7 +17,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::{Map, Value, json};
 
-use crate::pods::{is_ready, picks, selector_query, share};
+use crate::pods::{candidates, is_ready, picks, selector_query, share};
 
 pub mod scales;
 pub mod stale;
@@ -83,7 +83,9 @@ impl Controller for Disruptions {
 
     fn observe(cache: &Cache, key: &Key) -> Option<Seen> {
         let budget = cache.at::<PodDisruptionBudget>(key)?;
-        let mut pods = cache.find::<Pod>("namespace", &key.namespace);
+        let required =
+            budget.spec.as_ref().and_then(|s| s.selector.as_ref()?.match_labels.as_ref());
+        let mut pods = candidates(cache, &key.namespace, required.into_iter().flatten());
         pods.retain(|pod| selected(&budget, pod));
         let (mut scales, mut again): (BTreeMap<String, i32>, _) = (BTreeMap::new(), None);
         let absolute = |b: &PodDisruptionBudget| {

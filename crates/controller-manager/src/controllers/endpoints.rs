@@ -14,7 +14,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::{Value, json};
 
-use crate::pods::{condition, is_ended, is_ready};
+use crate::pods::{candidates, condition, is_ended, is_ready};
 
 /// The label of what is behind a Service without an address of its own.
 pub(super) const HEADLESS: &str = "service.kubernetes.io/headless";
@@ -62,7 +62,7 @@ pub(super) fn services_of(cache: &Cache, changed: &Changed<'_>) -> Vec<Key> {
 pub(super) fn selected(cache: &Cache, service: &Service) -> Option<Vec<Arc<Pod>>> {
     let selector = service.spec.as_ref()?.selector.clone().filter(|s| !s.is_empty())?;
     let namespace = service.metadata.namespace.as_deref().unwrap_or_default();
-    let mut pods = cache.find::<Pod>("namespace", namespace);
+    let mut pods = candidates(cache, namespace, selector.iter());
     pods.retain(|pod| {
         let labels = pod.metadata.labels.as_ref();
         selector.iter().all(|(k, v)| labels.and_then(|l| l.get(k)) == Some(v))
