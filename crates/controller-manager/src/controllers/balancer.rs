@@ -12,7 +12,7 @@ use std::sync::{Arc, OnceLock};
 use anyhow::{Context as _, ensure};
 use client::{Action, Cache, Controller, Key, Plan, Wake};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Node, Service};
+use k8s_openapi::api::core::v1::{Node, NodeAddress, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use serde_json::json;
 
@@ -194,21 +194,26 @@ fn addresses(
     families: &[String],
 ) -> BTreeSet<String> {
     let serves = |node: &&Arc<Node>| {
-        let status = node.status.as_ref();
-        let mut conditions = status.into_iter().flat_map(|s| s.conditions.iter().flatten());
-        let labels = node.metadata.labels.as_ref();
         let name = node.metadata.name.as_deref().unwrap_or_default();
-        conditions.any(|c| c.type_ == "Ready" && c.status == "True")
-            && !labels.is_some_and(|labels| labels.contains_key(EXCLUDED))
-            && with_pods.is_none_or(|with| with.contains(name))
+        with_pods.is_none_or(|with| with.contains(name))
     };
     let all = nodes.iter().filter(serves).flat_map(|node| {
-        let addresses = node.status.iter().flat_map(|s| s.addresses.iter().flatten());
+        let addresses = offered(node).into_iter().flatten();
         let inside: Vec<_> = addresses.filter(|a| a.type_ == "InternalIP").collect();
         let of = |family: &String| inside.iter().find(|a| family_of(&a.address) == family).copied();
         families.iter().filter_map(of).map(|a| a.address.clone()).collect::<Vec<_>>()
     });
     all.collect()
+}
+
+/// The addresses of a node that takes part in balancing. Nothing else of it counts, and a heartbeat does not change them.
+fn offered(node: &Node) -> Option<&Vec<NodeAddress>> {
+    let status = node.status.as_ref()?;
+    let ready =
+        status.conditions.iter().flatten().any(|c| c.type_ == "Ready" && c.status == "True");
+    let excluded =
+        node.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(EXCLUDED));
+    status.addresses.as_ref().filter(|_| ready && !excluded)
 }
 
 fn balanced(cache: &Cache) -> Vec<Key> {
@@ -223,8 +228,13 @@ impl Controller for Balancer {
     const KEYS_MAX: usize = 1;
     const WAKES: &'static [Wake] = &[
         Wake::own("Service"),
-        // Those that wait for what another one leaves.
+        // Those that wait for what another one leaves, or have to give way to it.
         Wake::keys("Service", |cache, changed| {
+            let both = [changed.old_as::<Service>(), changed.new_as::<Service>()];
+            let [asked, asks] = both.map(|side| side.filter(|s| is_ours(s)).map(|s| &s.spec));
+            if asked != asks {
+                return balanced(cache);
+            }
             let had = changed.old_as::<Service>().map(present).unwrap_or_default();
             let has = changed.new_as::<Service>().map(present).unwrap_or_default();
             let lost = !had.is_subset(&has);
@@ -232,9 +242,13 @@ impl Controller for Balancer {
                 |key: &Key| cache.at::<Service>(key).is_some_and(|s| present(&s).is_empty());
             if lost { balanced(cache).into_iter().filter(waiting).collect() } else { Vec::new() }
         }),
-        Wake::keys("Node", |cache, _| balanced(cache)),
+        Wake::keys("Node", |cache, changed| {
+            let same = changed.old_as::<Node>().and_then(offered)
+                == changed.new_as::<Node>().and_then(offered);
+            if same { Vec::new() } else { balanced(cache) }
+        }),
         Wake::keys("EndpointSlice", |cache, changed| {
-            let slice = cache.at::<EndpointSlice>(changed.key);
+            let slice = changed.any_as::<EndpointSlice>();
             let labels = slice.and_then(|slice| slice.metadata.labels.clone()).unwrap_or_default();
             let name = labels.get("kubernetes.io/service-name");
             let key = name.map(|name| Key::new(changed.key.namespace.clone(), name.clone()));
@@ -427,5 +441,13 @@ mod tests {
             serde_json::from_value(json!({"loadBalancer": {"ingress": [{"ip": "1.2.3.4"}]}}))
                 .unwrap();
         assert!(seen(Arc::new(had), &[]).contains("Null"));
+    }
+
+    #[test]
+    fn only_some_changes_of_a_node_count() {
+        let plain = node("a", "True", json!({}));
+        assert_eq!(offered(&plain), offered(&node("a", "True", json!({"disk": "ssd"}))));
+        assert_ne!(offered(&plain), offered(&node("a", "False", json!({}))));
+        assert_ne!(offered(&plain), offered(&node("a", "True", json!({EXCLUDED: ""}))));
     }
 }
