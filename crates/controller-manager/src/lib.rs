@@ -264,6 +264,7 @@ pub fn kinds(client: &Client) -> CacheBuilder {
                 .index("node", node)
                 .index("stage", controllers::podgc::stage_of)
                 .index("claim", claims_of)
+                .index("claims-on", controllers::attach::claims_on)
                 .index("resource-claim", controllers::devices::used_by),
         )
         .kind::<Service>(Select::all().index("namespace", namespace_of))

@@ -86,6 +86,12 @@ fn unique_name(csi: &CSIPersistentVolumeSource) -> String {
     format!("kubernetes.io/csi/{}^{}", csi.driver, csi.volume_handle)
 }
 
+/// Index of pods: the node of one that holds claims. The others need not be parsed at each change of their node.
+pub(crate) fn claims_on(pod: &Pod) -> Vec<String> {
+    let node = node_of_pod(pod).filter(|_| !claims_of(pod).is_empty());
+    node.into_iter().map(str::to_owned).collect()
+}
+
 impl Controller for VolumeAttachments {
     const NAME: &'static str = "persistentvolume-attach-detach";
     type Seen = Seen;
@@ -116,7 +122,7 @@ impl Controller for VolumeAttachments {
         let node = cache.at::<Node>(key);
         let attachments = cache.find::<VolumeAttachment>("node", &key.name);
         let mut needed: BTreeMap<String, Need> = BTreeMap::new();
-        for pod in cache.find::<Pod>("node", &key.name).iter().filter(|pod| !is_ended(pod)) {
+        for pod in cache.find::<Pod>("claims-on", &key.name).iter().filter(|pod| !is_ended(pod)) {
             for claim in claims_of(pod) {
                 let Some(volume) = volume_of_claim(cache, &claim) else { continue };
                 let Some(csi) = csi(&volume).filter(|csi| has_to_be_attached(cache, csi)) else {
@@ -323,11 +329,10 @@ mod tests {
             let driver = json!({"metadata": {"name": "d.example.com"},
                 "spec": {"attachRequired": self.attach_required}});
             let pods = self.pods.iter().map(|pod| serde_json::from_value(pod.clone()).unwrap());
-            let by_node = |pod: &Pod| node_of_pod(pod).map(str::to_owned).into_iter().collect();
             Cache::fixed()
                 .with(Select::all(), vec![self.node.clone()])
                 .with(
-                    Select::all().index("node", by_node).index("claim", claims_of),
+                    Select::all().index("claims-on", claims_on).index("claim", claims_of),
                     pods.collect(),
                 )
                 .with(
