@@ -10,6 +10,7 @@ use daemon::{Backoff, Context};
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 
+use crate::changes::{follow, same_node, same_pod};
 use crate::config::Ranges;
 use crate::mode::Mode;
 use crate::model::Cidr;
@@ -80,7 +81,11 @@ pub(crate) async fn run(client: Client, place: Place, ctx: Context) -> anyhow::R
         .kind::<Namespace>(Select::all().project(&["metadata"]))
         .kind::<Node>(own)
         .start(&ctx);
-    let mut changes = cache.changes();
+    let (wake, mut changes) = tokio::sync::watch::channel(());
+    follow::<NetworkPolicy>(&cache, &wake, |old, new| old.spec == new.spec);
+    follow::<Pod>(&cache, &wake, same_pod);
+    follow::<Namespace>(&cache, &wake, |old, new| old.metadata.labels == new.metadata.labels);
+    follow::<Node>(&cache, &wake, same_node);
     tokio::select! {
         () = ctx.shutdown.cancelled() => return Ok(()),
         () = cache.synced() => {}

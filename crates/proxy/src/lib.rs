@@ -19,6 +19,7 @@ use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
 mod announce;
+mod changes;
 mod config;
 pub mod conntrack;
 pub mod fronts;

@@ -21,6 +21,7 @@ use rtnetlink::packet_route::neighbour::NeighbourFlags;
 use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteProtocol};
 use rtnetlink::{Handle, LinkUnspec, LinkVxlan, RouteMessageBuilder};
 
+use crate::changes::{follow, same_node};
 use crate::routes::{LOOK_PERIOD, Range, base, link, netlink, parse_cidr, whole};
 
 /// By this number the kernel's routes are known as ours; nobody else's in /etc/iproute2/rt_protos.
@@ -132,7 +133,8 @@ pub async fn run(
 ) -> anyhow::Result<()> {
     let parts = ["metadata.name", "spec.podCIDR", "spec.podCIDRs", "status.addresses"];
     let cache = Cache::builder(client).kind::<Node>(Select::all().project(&parts)).start(&ctx);
-    let mut changes = cache.changes();
+    let (wake, mut changes) = tokio::sync::watch::channel(());
+    follow::<Node>(&cache, &wake, same_node);
     let handle = netlink(&ctx)?;
     tokio::select! {
         () = ctx.shutdown.cancelled() => return Ok(()),
