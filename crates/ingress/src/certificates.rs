@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use arc_swap::ArcSwap;
+use client::Cache;
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::api::networking::v1::Ingress;
 use rustls::ServerConfig;
@@ -21,20 +22,16 @@ const ANY: &str = "*";
 pub(crate) struct Certificates(Arc<ArcSwap<HashMap<String, Arc<CertifiedKey>>>>);
 
 impl Certificates {
-    /// Takes those that `ingresses` name among `secrets`. One that cannot be used is told, and left out.
-    pub(crate) fn set(&self, ingresses: &[Arc<Ingress>], secrets: &[Arc<Secret>]) {
+    /// Takes those that `ingresses` name among the Secrets of `cache`. One that cannot be used is told, and left out.
+    pub(crate) fn set(&self, ingresses: &[Arc<Ingress>], cache: &Cache) {
         let mut hosts = HashMap::new();
         // The first that names a host has the last word.
         for ingress in ingresses.iter().rev() {
-            let place = ingress.metadata.namespace.as_ref();
+            let place = ingress.metadata.namespace.as_deref().unwrap_or_default();
             for tls in ingress.spec.iter().flat_map(|spec| spec.tls.iter().flatten()) {
                 let Some(name) = &tls.secret_name else { continue };
-                let named = |secret: &&Arc<Secret>| {
-                    secret.metadata.namespace.as_ref() == place
-                        && secret.metadata.name.as_ref() == Some(name)
-                };
-                let Some(secret) = secrets.iter().find(named) else { continue };
-                match certified(secret) {
+                let Some(secret) = cache.get::<Secret>(place, name) else { continue };
+                match certified(&secret) {
                     Ok(key) if tls.hosts.as_ref().is_none_or(Vec::is_empty) => {
                         hosts.insert(ANY.to_owned(), key);
                     }

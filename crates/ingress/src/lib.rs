@@ -20,6 +20,7 @@ use serde_json::json;
 use tokio::runtime::Handle;
 
 mod certificates;
+mod changes;
 mod config;
 mod cores;
 mod forward;
@@ -35,6 +36,8 @@ use routes::{Routes, World, is_ours};
 
 const RETRY_FIRST: Duration = Duration::from_millis(200);
 const RETRY_MOST: Duration = Duration::from_secs(30);
+/// A status that could not be written is tried again after this.
+const RETRY_STATUS: Duration = Duration::from_secs(5);
 /// Changes that come within this time are taken together.
 const GATHER: Duration = Duration::from_millis(10);
 
@@ -76,13 +79,14 @@ async fn route(config: &Config, channel: Channel, ctx: Context) -> anyhow::Resul
         }
     }
     let cache = Cache::builder(client.clone())
-        .kind::<Ingress>(Select::all())
+        .kind::<Ingress>(changes::ingresses())
         .kind::<IngressClass>(Select::all())
         .kind::<Service>(Select::all())
         .kind::<EndpointSlice>(Select::all())
         .kind::<Secret>(Select::all().trim(certificates::trim))
         .start(&ctx);
-    let mut changes = cache.changes();
+    let (wake, mut changes) = tokio::sync::watch::channel(());
+    changes::follow(&cache, &wake);
     tokio::select! {
         () = ctx.shutdown.cancelled() => return Ok(()),
         () = cache.synced() => {}
@@ -100,8 +104,9 @@ async fn route(config: &Config, channel: Channel, ctx: Context) -> anyhow::Resul
     while !ctx.shutdown.is_cancelled() {
         changes.mark_unchanged();
         update(config, &cache, &front, &certificates);
-        publish(config, &cache, &client, &mut published).await;
+        let failed = !publish(config, &cache, &client, &mut published).await;
         tokio::select! {
+            () = tokio::time::sleep(RETRY_STATUS), if failed => {}
             () = ctx.shutdown.cancelled() => {}
             changed = changes.changed() => {
                 changed?;
@@ -123,7 +128,7 @@ fn ours(cache: &Cache) -> Vec<Arc<Ingress>> {
 
 fn update(config: &Config, cache: &Cache, front: &Front, certificates: &Certificates) {
     let ingresses = ours(cache);
-    certificates.set(&ingresses, &cache.list());
+    certificates.set(&ingresses, cache);
     let world = World {
         services: &cache.list(),
         slices: &cache.list(),
@@ -171,13 +176,14 @@ async fn listen(
 }
 
 /// Writes into each Ingress where it is served, and takes that back from one whose class is no longer ours. `published` has the uids
-/// of those that we have written to: another controller may show the same addresses.
+/// of those that we have written to: another controller may show the same addresses. Says whether all was written.
 async fn publish(
     config: &Config,
     cache: &Cache,
     client: &Client,
     published: &mut BTreeSet<String>,
-) {
+) -> bool {
+    let mut complete = true;
     let mut wanted: BTreeSet<String> = config.addresses.iter().cloned().collect();
     if wanted.is_empty()
         && let Some(servers) = cache.get::<EndpointSlice>("default", "kubernetes")
@@ -210,7 +216,9 @@ async fn publish(
             client.patch::<Ingress>(namespace, name, "status", Patch::Merge(change)).await;
         if let Err(error) = written {
             published.insert(uid);
-            tracing::info!(namespace, name, %error, "status not written; the next change tries again");
+            tracing::info!(namespace, name, %error, "status not written, trying again");
+            complete = false;
         }
     }
+    complete
 }
