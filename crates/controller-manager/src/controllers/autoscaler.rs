@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::quantity::Quantity;
-use api::selector::LabelSelector;
+use api::selector::{LabelSelector, Op};
 use client::{Action, Cache, Client, Executor, Key, Kind, Plan};
 use daemon::{Context, jitter};
 use futures::StreamExt as _;
@@ -346,7 +346,11 @@ impl Turn<'_> {
             let labels = pod.metadata.labels.as_ref();
             selector.matches_with(|key| labels.and_then(|l| l.get(key)).map(String::as_str))
         };
-        let mut pods = self.cache.find::<Pod>("namespace", namespace);
+        let required = selector.requirements.iter().filter_map(|one| match &one.op {
+            Op::In(values) if values.len() == 1 => Some((&one.key, &values[0])),
+            _ => None,
+        });
+        let mut pods = crate::pods::candidates(self.cache, namespace, required);
         pods.retain(|pod| selects(&selector, pod));
         let others = self.selectors.iter().filter(|(key, other)| {
             key.namespace == namespace && pods.iter().any(|pod| selects(other, pod))
