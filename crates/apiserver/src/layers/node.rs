@@ -87,11 +87,8 @@ pub(super) fn decide(cache: &Cache, node: &str, ask: &Attributes<'_>) -> Option<
 /// The pods on a node, in one namespace or in all.
 fn pods_of(cache: &Cache, node: &str, namespace: &str) -> Vec<Value> {
     let prefix = if namespace.is_empty() { String::new() } else { format!("{namespace}/") };
-    let needle = format!("\"nodeName\":\"{node}\"");
-    let needle = memchr::memmem::Finder::new(&needle);
-    let pods = cache.shelf("pods").list(&prefix, "");
+    let (pods, _) = cache.shelf("pods").on_node(node, &prefix);
     pods.into_iter()
-        .filter(|(_, entry)| needle.find(&entry.bytes).is_some())
         .map(|(_, entry)| entry.parse())
         .filter(|pod| pod.str_at(&["spec", "nodeName"]) == Some(node))
         .collect()
@@ -230,5 +227,24 @@ mod tests {
         assert!(!names_secret(&volume, &ask("secrets", "c")));
         let elsewhere = Attributes { namespace: "other", ..ask("secrets", "s") };
         assert!(!names_secret(&volume, &elsewhere));
+    }
+
+    #[test]
+    fn a_node_reads_a_secret_just_while_a_pod_on_it_needs_it() {
+        let cache = Cache::new(["pods".to_owned()]);
+        let put = |revision: i64, node: Option<&str>| {
+            let pod = r#"{"metadata":{"labels":{"nodeName":"n"}},"spec":{"imagePullSecrets":[{"name":"s"}],"nodeName":"?"}}"#;
+            let value = node.map(|node| bytes::Bytes::from(pod.replace('?', node)));
+            let key = bytes::Bytes::from_static(b"/registry/pods/ns/p");
+            cache.apply(&[crate::storage::cache::Raw { revision, key, value }], revision);
+            ["n", "n1", "n2"].map(|node| decide(&cache, node, &ask("secrets", "s")) == Some(true))
+        };
+        assert_eq!(put(1, Some("n1")), [false, true, false]);
+        assert_eq!(put(2, Some("n1")), [false, true, false]);
+        assert_eq!(put(3, None), [false, false, false]);
+        assert_eq!(put(4, Some("n2")), [false, false, true]);
+        let count = |node: &str, scope: &str| cache.shelf("pods").on_node(node, scope).0.len();
+        assert_eq!(["", "ns/", "ns/p", "n/", "ns"].map(|s| count("n2", s)), [1, 1, 1, 0, 0]);
+        assert_eq!(count("n1", ""), 0);
     }
 }

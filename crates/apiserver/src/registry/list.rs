@@ -296,6 +296,8 @@ impl Api {
             (filter.name(), !resource.namespaced || !prefix.is_empty())
         {
             shelf.within(&shelf_key(resource, &request.namespace, name))
+        } else if let Some(node) = filter.node().filter(|_| after.is_empty()) {
+            shelf.on_node(node, &prefix)
         } else {
             shelf.snapshot(&prefix, &after)
         };

@@ -265,7 +265,10 @@ impl Api {
 
     /// Puts the present objects in front of what will change.
     async fn initial(&self, watcher: &mut Watcher, options: &WatchOptions) -> Result<(), ApiError> {
-        let (found, changed) = watcher.shelf.within(&watcher.scope);
+        let (found, changed) = match watcher.filter.node() {
+            Some(node) => watcher.shelf.on_node(node, &watcher.scope),
+            None => watcher.shelf.within(&watcher.scope),
+        };
         let newest = changed.max(watcher.at);
         watcher.at = newest;
         let found = found.into_iter().map(|(_, entry)| entry).collect();

@@ -4,9 +4,9 @@
 //! wait until the cache has reached the revision they need. A watcher holds no queue: it remembers a
 //! revision and reads on from there, and one that falls behind the recent changes is told so.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::ops::Bound;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use compact_str::CompactString;
@@ -15,7 +15,7 @@ use tokio::sync::watch;
 
 use super::entry::Entry;
 use super::keys;
-use super::sleepers::{Alarm, Interest, Sleepers};
+use super::sleepers::{Alarm, Interest, Sleepers, node_names};
 
 /// Recent changes kept per resource, for watches that start or go on in the past.
 const LOG_EVENTS_MAX: usize = 8192;
@@ -23,6 +23,15 @@ const LOG_EVENTS_MAX: usize = 8192;
 const LOG_BYTES_MAX: usize = 64 << 20;
 /// How long a read waits for the cache to catch up with the store.
 const WAIT_MAX: Duration = Duration::from_secs(3);
+
+/// Objects with their keys, in key order.
+pub(crate) type Found = Vec<(CompactString, Arc<Entry>)>;
+/// The name of a node, and the key of an object that names it.
+type Placed = (CompactString, CompactString);
+
+fn placed(key: &str, entry: &Entry) -> impl Iterator<Item = Placed> {
+    node_names(&entry.bytes).map(move |node| (CompactString::from(node), CompactString::from(key)))
+}
 
 /// A change of one object.
 #[derive(Debug)]
@@ -56,6 +65,8 @@ pub(crate) struct Shelf {
 #[derive(Debug, Default)]
 struct State {
     objects: BTreeMap<CompactString, Arc<Entry>>,
+    /// Made when it is first asked for, which for most resources is never.
+    by_node: OnceLock<BTreeSet<Placed>>,
     log: VecDeque<Arc<Change>>,
     log_bytes: usize,
     /// Watches may start at or after this revision.
@@ -83,6 +94,14 @@ impl State {
                 Change { revision, key: key.into(), entry, before: Some(before), deleted: true }
             }
         };
+        if let Some(by_node) = self.by_node.get_mut() {
+            for old in change.before.iter().flat_map(|before| placed(key, before)) {
+                by_node.remove(&old);
+            }
+            if !change.deleted {
+                by_node.extend(placed(key, &change.entry));
+            }
+        }
         self.log_bytes += change.replaced_bytes();
         self.log.push_back(Arc::new(change));
         self.changed = revision;
@@ -150,6 +169,23 @@ impl Shelf {
         let state = self.state.read();
         let found = state.objects.get(scope).map(|entry| (scope.into(), entry.clone()));
         (found.into_iter().collect(), state.changed)
+    }
+
+    /// The same, of those that have this `nodeName` anywhere: the caller has to see that it is the one in the spec.
+    pub(crate) fn on_node(&self, node: &str, scope: &str) -> (Found, i64) {
+        let state = self.state.read();
+        let by_node = state.by_node.get_or_init(|| {
+            state.objects.iter().flat_map(|(key, entry)| placed(key, entry)).collect()
+        });
+        let first: Placed = (node.into(), scope.into());
+        let many = scope.is_empty() || scope.ends_with('/');
+        let found: Found = by_node
+            .range(first..)
+            .take_while(|(name, key)| name.as_str() == node && key.starts_with(scope))
+            .filter(|(_, key)| many || key.as_str() == scope)
+            .filter_map(|(_, key)| Some((key.clone(), state.objects.get(key)?.clone())))
+            .collect();
+        (found, state.changed)
     }
 
     /// How many objects there are.

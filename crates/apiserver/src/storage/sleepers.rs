@@ -78,7 +78,7 @@ fn sweep(alarms: &mut Alarms) -> usize {
 }
 
 /// Every `nodeName` in canonical JSON, wherever it stands: one too many only wakes somebody in vain.
-fn node_names(json: &[u8]) -> impl Iterator<Item = &str> {
+pub(super) fn node_names(json: &[u8]) -> impl Iterator<Item = &str> {
     static MEMBER: LazyLock<Finder<'_>> = LazyLock::new(|| Finder::new(b"\"nodeName\":\""));
     MEMBER.find_iter(json).filter_map(|at| {
         let name = json[at + MEMBER.needle().len()..].split(|byte| *byte == b'"').next()?;
