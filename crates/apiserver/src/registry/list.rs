@@ -1,4 +1,4 @@
-//! GET of one object and of many, from the cache; pages of the past from the store.
+//! GET of one object and of many, from the cache; pages older than its recent changes from the store.
 
 use std::sync::Arc;
 
@@ -13,6 +13,7 @@ use bytes::Bytes;
 
 use super::{Api, forms, shelf_key, store_error};
 use crate::request::{List, ListOptions, Outcome, Request};
+use crate::storage::cache::Found;
 use crate::storage::entry::Entry;
 use crate::storage::etcd::StoreError;
 use crate::storage::keys;
@@ -275,31 +276,34 @@ impl Api {
                 "invalid continue token: continue key is not valid: it is of another namespace",
             ));
         }
-        let past = (exact || !after.is_empty()) && {
+        let pinned = exact || !after.is_empty();
+        if pinned {
             self.cache.wait(revision).await;
-            shelf.changed() > revision
-        };
-        if !past && !after.is_empty() {
-            // A token expires with its revision, also while nothing changes.
-            self.past(resource, &request.namespace, &after, revision, 1).await?;
+            if !after.is_empty() || shelf.changed() > revision {
+                // A revision expires when the store forgets it, whatever the cache still knows.
+                self.past(resource, &request.namespace, &after, revision, 1).await?;
+            }
         }
-        let mut unread = 0;
-        let (found, changed) = if past {
-            // One more than a page shows whether it is the last.
-            let limit = i64::try_from(options.limit).ok().filter(|n| *n > 0 && filter.is_empty());
-            let most = limit.map_or(0, |limit| limit.saturating_add(1));
-            let found;
-            (found, unread) =
-                self.past(resource, &request.namespace, &after, revision, most).await?;
-            (found, revision)
-        } else if let (Some(name), true) =
-            (filter.name(), !resource.namespaced || !prefix.is_empty())
-        {
-            shelf.within(&shelf_key(resource, &request.namespace, name))
-        } else if let Some(node) = filter.node().filter(|_| after.is_empty()) {
-            shelf.on_node(node, &prefix)
-        } else {
-            shelf.snapshot(&prefix, &after)
+        // One more than a page shows whether it is the last.
+        let paged = options.limit > 0 && filter.is_empty();
+        let most = if paged { options.limit.saturating_add(1) } else { usize::MAX };
+        let whole = |(found, changed): (Found, i64)| Some((found, changed, 0_i64));
+        let cached = match (filter.name(), filter.node()) {
+            _ if pinned => shelf.page(&prefix, &after, revision, most),
+            (Some(name), _) if !resource.namespaced || !prefix.is_empty() => {
+                whole(shelf.within(&shelf_key(resource, &request.namespace, name)))
+            }
+            (_, Some(node)) => whole(shelf.on_node(node, &prefix)),
+            _ => shelf.page(&prefix, "", i64::MAX, most),
+        };
+        let (found, changed, unread) = match cached {
+            Some(cached) => cached,
+            None => {
+                let most = i64::try_from(most).unwrap_or(0);
+                let (found, unread) =
+                    self.past(resource, &request.namespace, &after, revision, most).await?;
+                (found, revision, unread)
+            }
         };
         let found = if resource.form.is_some() {
             let (keys, entries): (Vec<_>, Vec<_>) = found.into_iter().unzip();
@@ -320,7 +324,7 @@ impl Api {
         after: &str,
         revision: i64,
         most: i64,
-    ) -> Result<(Vec<(compact_str::CompactString, Arc<Entry>)>, i64), ApiError> {
+    ) -> Result<(Found, i64), ApiError> {
         let root = keys::prefix(resource, "");
         let prefix = keys::prefix(resource, namespace);
         let start = if after.is_empty() { prefix.clone() } else { format!("{root}{after}\0") };
@@ -345,18 +349,13 @@ impl Api {
 #[derive(Debug)]
 pub(crate) struct Page {
     pub(crate) revision: i64,
-    pub(crate) entries: Vec<(compact_str::CompactString, Arc<Entry>)>,
+    pub(crate) entries: Found,
     pub(crate) continue_token: String,
     pub(crate) remaining: Option<i64>,
 }
 
 /// Filters, and cuts at the limit.
-fn cut(
-    found: Vec<(compact_str::CompactString, Arc<Entry>)>,
-    filter: &Filter,
-    limit: usize,
-    revision: i64,
-) -> Page {
+fn cut(found: Found, filter: &Filter, limit: usize, revision: i64) -> Page {
     let total = found.len();
     let limit = if limit == 0 { usize::MAX } else { limit };
     let mut entries = Vec::with_capacity(total.min(limit));

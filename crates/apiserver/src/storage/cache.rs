@@ -140,16 +140,12 @@ impl Shelf {
     }
 
     /// All objects whose key begins with `prefix`, behind `after`, in key order.
-    pub(crate) fn list(&self, prefix: &str, after: &str) -> Vec<(CompactString, Arc<Entry>)> {
+    pub(crate) fn list(&self, prefix: &str, after: &str) -> Found {
         self.snapshot(prefix, after).0
     }
 
     /// The same, with the revision of the last change that it shows.
-    pub(crate) fn snapshot(
-        &self,
-        prefix: &str,
-        after: &str,
-    ) -> (Vec<(CompactString, Arc<Entry>)>, i64) {
+    pub(crate) fn snapshot(&self, prefix: &str, after: &str) -> (Found, i64) {
         let state = self.state.read();
         let from = if after.is_empty() { Bound::Included(prefix) } else { Bound::Excluded(after) };
         let found = state
@@ -161,8 +157,49 @@ impl Shelf {
         (found, state.changed)
     }
 
+    /// At `most` so many of them as they were at `revision` (or are, if that is yet to come), the revision that they show, and
+    /// how many more there were. None if the changes since then are no longer kept.
+    pub(crate) fn page(
+        &self,
+        prefix: &str,
+        after: &str,
+        revision: i64,
+        most: usize,
+    ) -> Option<(Found, i64, i64)> {
+        let state = self.state.read();
+        let present = revision >= state.changed;
+        if !present && revision < state.log_since {
+            return None;
+        }
+        let from = if after.is_empty() { Bound::Included(prefix) } else { Bound::Excluded(after) };
+        let mut unchanged = state
+            .objects
+            .range::<str, _>((from, Bound::Unbounded))
+            .take_while(|(key, _)| key.starts_with(prefix))
+            .filter(|(_, entry)| present || entry.revision <= revision)
+            .fuse();
+        let mut found: Vec<_> = unchanged.by_ref().take(most).collect();
+        // Any other is what the first later change of its key has replaced.
+        for change in state.log.iter().rev().take_while(|change| change.revision > revision) {
+            if let Some(before) = &change.before
+                && before.revision <= revision
+                && change.key.starts_with(prefix)
+                && change.key.as_str() > after
+            {
+                found.push((&change.key, before));
+            }
+        }
+        if !present {
+            found.sort_by_key(|&(key, _)| key);
+        }
+        let more = unchanged.count() + found.len().saturating_sub(most);
+        let found: Found =
+            found.into_iter().take(most).map(|(key, entry)| (key.clone(), entry.clone())).collect();
+        Some((found, revision.min(state.changed), i64::try_from(more).unwrap_or(i64::MAX)))
+    }
+
     /// The objects of a scope (see [`Interest::Scope`]), with the revision of the last change that they show.
-    pub(crate) fn within(&self, scope: &str) -> (Vec<(CompactString, Arc<Entry>)>, i64) {
+    pub(crate) fn within(&self, scope: &str) -> (Found, i64) {
         if scope.is_empty() || scope.ends_with('/') {
             return self.snapshot(scope, "");
         }
@@ -457,5 +494,30 @@ mod tests {
         (1..=100).for_each(|at| cache.apply(&[raw(at, "/registry/pods/ns/a", Some(&large))], at));
         assert!(matches!(cache.shelf("pods").after(30, 1), Next::Gone));
         assert!(matches!(cache.shelf("pods").after(40, 1), Next::Changes(_)));
+    }
+
+    #[test]
+    fn a_page_shows_objects_as_they_were_at_its_revision() {
+        let cache = cache();
+        cache.load(1, Vec::new());
+        let steps = "+n/a +n/b +n/c +n/d +o/a -n/a +n/c +n/c +n/bb +n/a -o/a -n/d";
+        for (at, step) in (2_i64..).zip(steps.split(' ')) {
+            let value = step.starts_with('+').then_some(r#"{"metadata":{}}"#);
+            cache.apply(&[raw(at, &format!("/registry/pods/{}", &step[1..]), value)], at);
+        }
+        let shelf = cache.shelf("pods");
+        for (after, revision, most, wanted) in [
+            ("", 6, 9, ("n/a@2 n/b@3 n/c@4 n/d@5", 6, 0)),
+            ("", 6, 1, ("n/a@2", 6, 3)),
+            ("n/a", 6, 2, ("n/b@3 n/c@4", 6, 1)),
+            ("", 8, 9, ("n/b@3 n/c@8 n/d@5", 8, 0)),
+            ("", i64::MAX, 3, ("n/a@11 n/b@3 n/bb@10", 13, 1)),
+        ] {
+            let (found, at, more) = shelf.page("n/", after, revision, most).unwrap();
+            let found: Vec<_> =
+                found.iter().map(|(key, e)| format!("{key}@{}", e.revision)).collect();
+            assert_eq!((found.join(" ").as_str(), at, more), wanted);
+        }
+        assert!(shelf.page("n/", "", 0, 9).is_none());
     }
 }
