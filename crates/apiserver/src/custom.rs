@@ -1,7 +1,7 @@
 //! Custom resources: follows the definitions, keeps the catalog in step with them, grants them their names, and
 //! deletes the objects of those that go.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,6 +13,8 @@ use daemon::Context;
 
 use crate::registry::Api;
 use crate::request::{Action, Body, DeleteOptions, FieldValidation, Format, Request, WriteOptions};
+use crate::storage::cache::Found;
+use crate::storage::entry::Entry;
 
 pub(crate) const SHELF: &str = "apiextensions.k8s.io/customresourcedefinitions";
 const QUEUE: &str = "crdEstablishing";
@@ -22,24 +24,41 @@ const RETRY: Duration = Duration::from_secs(1);
 /// When objects that were asked to go are looked at again, if nothing is heard of them.
 const LOOK_AGAIN: Duration = Duration::from_secs(10);
 
+/// A definition, read once for each change of its own: schemas are large, and a cluster has hundreds.
+struct Definition {
+    entry: Arc<Entry>,
+    /// The object without its versions, which hold the schemas.
+    outline: Value,
+    rows: Vec<Resource>,
+}
+
+impl Definition {
+    fn read(entry: Arc<Entry>) -> Self {
+        let mut outline = entry.parse();
+        let rows = api::crd::resources(&outline);
+        outline.remove_at(&["spec", "versions"]);
+        Self { entry, outline, rows }
+    }
+}
+
 /// Reads the definitions there are, and follows them as a part of the daemon.
 pub(crate) fn start(api: &Arc<Api>, ctx: &Context) {
-    refresh(api);
+    let mut definitions = refresh(api, Vec::new());
     let (api, ctx) = (api.clone(), ctx.clone());
     let tasks = ctx.tasks.clone();
     tasks.part("custom resources", async move {
         let mut changed = api.cache.shelf(SHELF).follow();
         let mut emptying: BTreeSet<String> = BTreeSet::new();
         loop {
-            let definitions = refresh(&api);
+            definitions = refresh(&api, definitions);
             api.metrics.queued(QUEUE, 1);
             let settled = settle(&api, &definitions).await;
             api.metrics.queued(QUEUE, 0);
-            emptying.retain(|uid| definitions.iter().any(|d| api::meta::uid(d) == uid));
-            for definition in definitions.iter().filter(|d| goes(d)) {
+            emptying.retain(|uid| definitions.iter().any(|d| api::meta::uid(&d.outline) == uid));
+            for definition in definitions.iter().filter(|d| goes(&d.outline)) {
                 // Each is emptied by a task of its own, which ends when the definition is gone.
-                if emptying.insert(api::meta::uid(definition).to_owned()) {
-                    empty(&api, &ctx, definition.clone());
+                if emptying.insert(api::meta::uid(&definition.outline).to_owned()) {
+                    empty(&api, &ctx, definition.entry.parse());
                 }
             }
             tokio::select! {
@@ -57,12 +76,18 @@ fn goes(definition: &Value) -> bool {
         && api::meta::finalizers(definition).any(|f| f == names::CLEANUP)
 }
 
-fn refresh(api: &Api) -> Vec<Value> {
-    let resource = resource(api);
-    let entries = api.cache.shelf(SHELF).list("", "");
-    let definitions: Vec<Value> =
-        entries.iter().map(|(_, entry)| crate::registry::list::parsed(&resource, entry)).collect();
-    let rows: Vec<_> = definitions.iter().flat_map(api::crd::resources).collect();
+/// The definitions on a shelf; those that are `known` and have not changed are not read again.
+fn reread(found: Found, known: Vec<Definition>) -> Vec<Definition> {
+    let mut known: HashMap<_, _> = known.into_iter().map(|d| (Arc::as_ptr(&d.entry), d)).collect();
+    let each = found.into_iter().map(|(_, entry)| {
+        known.remove(&Arc::as_ptr(&entry)).unwrap_or_else(|| Definition::read(entry))
+    });
+    each.collect()
+}
+
+fn refresh(api: &Api, known: Vec<Definition>) -> Vec<Definition> {
+    let definitions = reread(api.cache.shelf(SHELF).list("", ""), known);
+    let rows: Vec<_> = definitions.iter().flat_map(|d| &d.rows).cloned().collect();
     let catalog = api.catalog.load().with_custom(rows);
     api.catalog.store(Arc::new(catalog));
     definitions
@@ -73,13 +98,16 @@ fn resource(api: &Api) -> Arc<Resource> {
 }
 
 /// Grants names, the oldest definition first. Whether that worked; another writer's change comes back as a change.
-async fn settle(api: &Api, definitions: &[Value]) -> bool {
-    let mut all: Vec<Value> = definitions.to_vec();
-    all.sort_by_cached_key(|d| d["metadata"]["creationTimestamp"].text().to_owned());
+async fn settle(api: &Api, definitions: &[Definition]) -> bool {
+    let mut by_age: Vec<&Definition> = definitions.iter().collect();
+    by_age.sort_by_cached_key(|d| d.outline["metadata"]["creationTimestamp"].text().to_owned());
+    let mut all: Vec<Value> = by_age.iter().map(|d| d.outline.clone()).collect();
     let mut worked = true;
-    for i in 0..all.len() {
+    for (i, definition) in by_age.into_iter().enumerate() {
         let Some(new) = names::settled(&all[i], &all, api.clock.now()) else { continue };
-        match write(api, &resource(api), &new, "status").await {
+        let mut whole = definition.entry.parse();
+        whole.set("status", new["status"].clone());
+        match write(api, &resource(api), &whole, "status").await {
             Ok(()) => all[i] = new,
             Err(ApiError::Conflict { .. } | ApiError::NotFound { .. }) => {}
             Err(error) => {
@@ -193,4 +221,27 @@ pub(crate) async fn write(
     let action = Action::Update { body, options };
     let place = (api::meta::namespace(object), api::meta::name(object));
     api.run(&Request::own(row.clone(), subresource, place, action)).await.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_definitions_that_changed_are_read_again() {
+        let entry =
+            |at: i64| Entry::new(br#"{"metadata":{},"spec":{"group":"g","versions":[]}}"#, at);
+        let mut found: Found =
+            ["a", "b", "c"].map(|name| (compact_str::CompactString::from(name), entry(1))).to_vec();
+        let mut known = reread(found.clone(), Vec::new());
+        for definition in &mut known {
+            assert!(definition.outline.at(&["spec", "versions"]).is_none());
+            definition.outline.set_at(&["spec", "group"], "kept");
+        }
+        found.truncate(2);
+        found[1].1 = entry(2);
+        let now = reread(found, known);
+        let groups: Vec<&str> = now.iter().map(|d| d.outline["spec"]["group"].text()).collect();
+        assert_eq!(groups, ["kept", "g"]);
+    }
 }
