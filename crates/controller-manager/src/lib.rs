@@ -233,9 +233,6 @@ async fn loops(
 /// The kinds that controllers read, and how they find them.
 #[must_use]
 pub fn kinds(client: &Client) -> CacheBuilder {
-    let node = |pod: &Pod| -> Vec<String> {
-        pod.spec.iter().filter_map(|s| s.node_name.clone()).collect()
-    };
     Cache::builder(client.clone())
         .kind::<Deployment>(Select::all().index("namespace", namespace_of))
         .kind::<ReplicaSet>(
@@ -253,20 +250,7 @@ pub fn kinds(client: &Client) -> CacheBuilder {
         .kind::<ControllerRevision>(
             Select::all().index("owner", owner_uids).index("namespace", namespace_of),
         )
-        .kind::<Pod>(
-            Select::many()
-                .project(&kept::POD)
-                .trim(kept::trim)
-                .index("owner", owner_uids)
-                .index("namespace", namespace_of)
-                .index("orphans", orphaned)
-                .index("label", pods::labels_of)
-                .index("node", node)
-                .index("stage", controllers::podgc::stage_of)
-                .index("claim", claims_of)
-                .index("claims-on", controllers::attach::claims_on)
-                .index("resource-claim", controllers::devices::used_by),
-        )
+        .kind::<Pod>(indexed_pods())
         .kind::<Service>(Select::all().index("namespace", namespace_of))
         .kind::<EndpointSlice>(Select::all().index("service", service_of))
         .kind::<Endpoints>(Select::all())
@@ -305,4 +289,23 @@ pub fn kinds(client: &Client) -> CacheBuilder {
         .kind::<APIService>(Select::all())
         .kind::<CertificateSigningRequest>(Select::all())
         .kind::<Lease>(Select::many().namespace("kube-node-lease").project(&["spec.renewTime"]))
+}
+
+/// Pods, and all the ways in which controllers look for them.
+fn indexed_pods() -> Select<Pod> {
+    let node = |pod: &Pod| -> Vec<String> {
+        pod.spec.iter().filter_map(|s| s.node_name.clone()).collect()
+    };
+    Select::many()
+        .project(&kept::POD)
+        .trim(kept::trim)
+        .index("owner", owner_uids)
+        .index("namespace", namespace_of)
+        .index("orphans", orphaned)
+        .index("label", pods::labels_of)
+        .index("node", node)
+        .index("stage", controllers::podgc::stage_of)
+        .index("claim", claims_of)
+        .index("claims-on", controllers::attach::claims_on)
+        .index("resource-claim", controllers::devices::used_by)
 }

@@ -363,6 +363,7 @@ pub async fn run(client: Client, ctx: Context, counted: Arc<Dirty>, leading: Can
     let (mut refresh, mut changed) = (Instant::now(), false);
     // Tried again together: with a retry of its own for each there would soon be nothing else.
     let (mut failed, mut retry) = (Vec::new(), Instant::now());
+    let [mut unread, mut unsettled] = [(); 2].map(|()| Backoff::new(RETRY_FIRST, KINDS_AGAIN));
     loop {
         tokio::select! {
             () = leading.cancelled() => return,
@@ -377,7 +378,7 @@ pub async fn run(client: Client, ctx: Context, counted: Arc<Dirty>, leading: Can
                 }
                 Err(error) => {
                     tracing::info!(%error, "kinds could not be read, trying again");
-                    refresh = Instant::now() + daemon::jitter(Duration::from_secs(1));
+                    refresh = Instant::now() + unread.delay();
                 }
             },
             () = shared.outdated.notified() => {
@@ -395,12 +396,15 @@ pub async fn run(client: Client, ctx: Context, counted: Arc<Dirty>, leading: Can
                     continue;
                 }
                 if failed.is_empty() {
-                    retry = Instant::now() + daemon::jitter(Duration::from_secs(1));
+                    retry = Instant::now() + unsettled.delay();
                 }
                 if !followed.values().all(|f| f.synced.load(Ordering::Acquire)) {
                     failed.extend(shared.graph.lock().take_orphaning());
                 }
                 failed.extend(collect(&shared).await);
+                if failed.is_empty() {
+                    unsettled.reset();
+                }
             }
         }
     }

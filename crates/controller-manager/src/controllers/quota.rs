@@ -26,6 +26,9 @@ const RESYNC: Duration = Duration::from_secs(60);
 /// Changes of this long are counted together.
 const GATHER: Duration = Duration::from_millis(300);
 
+/// The longest wait after failures.
+const RETRY_MOST: Duration = Duration::from_secs(3);
+
 /// Namespaces to count again.
 #[derive(Debug, Default)]
 pub struct Dirty {
@@ -44,6 +47,7 @@ impl Dirty {
 /// Counts until `leading` ends.
 pub async fn run(client: Client, cache: Cache, dirty: Arc<Dirty>, leading: CancellationToken) {
     listen(&cache, &dirty);
+    let (mut backoff, mut has_failed) = (daemon::Backoff::new(GATHER, RETRY_MOST), false);
     loop {
         for namespace in
             cache.list::<ResourceQuota>().iter().filter_map(|q| q.metadata.namespace.clone())
@@ -58,7 +62,10 @@ pub async fn run(client: Client, cache: Cache, dirty: Arc<Dirty>, leading: Cance
                 () = &mut resync => break,
                 () = dirty.more.notified() => {}
             }
-            tokio::time::sleep(GATHER).await;
+            if !std::mem::take(&mut has_failed) {
+                backoff.reset();
+            }
+            tokio::time::sleep(backoff.delay()).await;
             let namespaces = std::mem::take(&mut *dirty.namespaces.lock());
             for quota in cache.list::<ResourceQuota>() {
                 let namespace = quota.metadata.namespace.as_deref().unwrap_or_default();
@@ -69,6 +76,7 @@ pub async fn run(client: Client, cache: Cache, dirty: Arc<Dirty>, leading: Cance
                     && !error.is_not_found()
                 {
                     tracing::debug!(namespace, %error, "could not count, trying again");
+                    has_failed |= !error.is_conflict();
                     dirty.mark(namespace);
                 }
             }
