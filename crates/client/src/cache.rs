@@ -227,7 +227,10 @@ struct Slot {
     begun: RwLock<Vec<Begun>>,
 }
 
+#[derive(Default)]
 struct Shared {
+    /// Counts how often a kind was read as a whole.
+    listed: watch::Sender<u64>,
     /// Counts changes of objects.
     changes: watch::Sender<u64>,
     /// Counts every event, bookmarks too.
@@ -290,8 +293,7 @@ impl Cache {
     /// functions. Add more kinds with [`Cache::with`].
     #[must_use]
     pub fn fixed() -> Self {
-        let shared = Shared { changes: watch::Sender::new(0), progress: watch::Sender::new(0) };
-        Self { slots: Arc::default(), shared: Arc::new(shared) }
+        Self { slots: Arc::default(), shared: Arc::default() }
     }
 
     /// Adds a kind with these objects to a [`Cache::fixed`].
@@ -398,7 +400,7 @@ impl Cache {
 
     /// Waits until every kind has been read once.
     pub async fn synced(&self) {
-        self.until(|| self.is_synced()).await;
+        until(&self.shared.listed, || self.is_synced()).await;
     }
 
     /// Waits until the cache has seen all of `expected`. Kinds that are not here are passed over.
@@ -406,7 +408,7 @@ impl Cache {
         // The last one first: with it most others have come.
         for expect in expected.iter().rev() {
             if let Some(slot) = self.slots.values().find(|slot| slot.kind == expect.kind) {
-                self.until(|| slot.reached(expect)).await;
+                until(&self.shared.progress, || slot.reached(expect)).await;
             }
         }
     }
@@ -436,18 +438,15 @@ impl Cache {
         self.slot(T::KIND).begun.write().push(Box::new(listener));
     }
 
-    async fn until(&self, done: impl Fn() -> bool) {
-        let mut progress = self.shared.progress.subscribe();
-        while !done() {
-            if progress.changed().await.is_err() {
-                return;
-            }
-        }
-    }
-
     fn slot(&self, kind: &str) -> &Arc<Slot> {
         self.slots.get(kind).unwrap_or_else(|| panic!("kind {kind} is not in this cache"))
     }
+}
+
+/// Waits until it is `done`, which is asked whenever `counter` changes.
+async fn until(counter: &watch::Sender<u64>, done: impl Fn() -> bool) {
+    let mut counter = counter.subscribe();
+    while !done() && counter.changed().await.is_ok() {}
 }
 
 impl Slot {
@@ -552,6 +551,9 @@ impl Slot {
         }
         for change in &changes {
             self.tell(change);
+        }
+        if event.initial_done {
+            shared.listed.send_modify(|n| *n += 1);
         }
         shared.progress.send_modify(|n| *n += 1);
         if !changes.is_empty() || event.initial_done {

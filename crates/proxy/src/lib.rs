@@ -89,14 +89,12 @@ async fn forward(config: &Config, channel: Channel, ctx: Context) -> anyhow::Res
     let (balancers, balancers_six) = (announce::start(&ctx), announce::start(&ctx));
     let mut changes = cache.changes();
     let (dirty, own) = (note(&cache, config.host_ports), config.own_ports());
-    tokio::select! {
-        () = ctx.shutdown.cancelled() => return Ok(()),
-        () = cache.synced() => {}
-    }
+    ctx.shutdown.run_until_cancelled(cache.synced()).await;
     let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MOST);
     let (mut fronts, mut fronts_six, mut last_zone) = (Fronts::default(), Fronts::default(), None);
-    let (mut seen, mut nodes) = (0, (BTreeSet::new(), BTreeSet::new()));
-    let mut last_nodes = nodes.clone();
+    let (moved, mut has_moved) = watch::channel(());
+    changes::follow(&cache, &moved, changes::same_node);
+    let mut nodes = (addresses(&cache), addresses(&cache));
     // Whether all fronts are served as they should be.
     let mut written = false;
     while !ctx.shutdown.is_cancelled() {
@@ -116,20 +114,20 @@ async fn forward(config: &Config, channel: Channel, ctx: Context) -> anyhow::Res
         let four = fronts.update(keys.iter().cloned().zip(four));
         let six = fronts_six.update(keys.into_iter().zip(six));
         checks.set(&fronts_six.checks().into_iter().chain(fronts.checks()).collect());
-        if cache.revision::<Node>() != seen {
-            (seen, nodes) = (cache.revision::<Node>(), (addresses(&cache), addresses(&cache)));
+        let other_nodes = has_moved.borrow_and_update().has_changed();
+        if other_nodes {
+            nodes = (addresses(&cache), addresses(&cache));
         }
         announce(&cache, &config.node_name, &fronts, &balancers);
         announce(&cache, &config.node_name, &fronts_six, &balancers_six);
         let (mut wait, rested) = (None, tokio::time::sleep(GATHER));
-        let changed = four.0 != four.1 || six.0 != six.1 || nodes != last_nodes;
+        let changed = four.0 != four.1 || six.0 != six.1 || other_nodes;
         if !written || changed || force.pending() || force_six.pending() {
             let mut result = force.set(written.then_some(four), &fronts, &nodes.0).await;
             if result.is_ok() {
                 result = force_six.set(written.then_some(six), &fronts_six, &nodes.1).await;
             }
             written = result.is_ok();
-            last_nodes.clone_from(&nodes);
             match result {
                 Ok(()) => {
                     ctx.health.started();
