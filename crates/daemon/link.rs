@@ -1,4 +1,4 @@
-//! The build script of the programs that run on every node: has them linked so that less of them is in memory.
+//! The build script of the larger programs: has them linked so that less of them is in memory.
 
 use std::env::var;
 use std::process::Command;

@@ -73,16 +73,21 @@ fn each(snapshot: &Snapshot, nodes: &[usize], of: impl Fn(&NodeState) -> i64) ->
     nodes.iter().map(|id| snapshot.node(*id).map_or(0, &of)).collect()
 }
 
-/// The same where only what a node has and what is taken of it count: next to each other many are alike in that.
-fn each_by_amounts(
+/// The same where only amounts of `resources` count. In CPU and memory many nodes are like the one before.
+fn each_by_amounts<'a>(
+    mut resources: impl Iterator<Item = &'a String>,
     snapshot: &Snapshot,
     nodes: &[usize],
     of: impl Fn(&NodeState) -> i64,
 ) -> Vec<i64> {
+    if resources.any(|name| name != "cpu" && name != "memory") {
+        return each(snapshot, nodes, of);
+    }
     let mut last = None;
     let score = |id: &usize| {
         let Some(node) = snapshot.node(*id) else { return 0 };
-        let amounts = (node.weighed, &node.requested, &node.allocatable);
+        let amounts =
+            (node.weighed, [&node.requested, &node.allocatable].map(|a| (a.cpu, a.memory)));
         match last {
             Some((known, score)) if known == amounts => score,
             _ => last.insert((amounts, of(node))).1,
@@ -181,7 +186,7 @@ fn exact_share(ask: &Ask, node: &NodeState, resource: &str) -> (i64, i64) {
 /// How much of a node is free, or taken, once the pod is there: as the profile's strategy likes it.
 fn allocated(ask: &Ask, snapshot: &Snapshot, nodes: &[usize]) -> Vec<i64> {
     let fit = &ask.profile.fit;
-    each_by_amounts(snapshot, nodes, |node| {
+    each_by_amounts(fit.resources.iter().map(|(name, _)| name), snapshot, nodes, |node| {
         let (mut sum, mut weights) = (0, 0);
         for (resource, weight) in &fit.resources {
             let (most, taken) = share(ask, node, resource);
@@ -230,7 +235,7 @@ fn balanced(ask: &Ask, snapshot: &Snapshot, nodes: &[usize]) -> Vec<i64> {
     if ask.profile.balanced.iter().all(|name| ask.takes.amounts.of(name) == 0) {
         return Vec::new();
     }
-    each_by_amounts(snapshot, nodes, |node| {
+    each_by_amounts(ask.profile.balanced.iter(), snapshot, nodes, |node| {
         MOST / 2 + (MOST / 2 + balance(ask, node, true) - balance(ask, node, false)) / 2
     })
 }

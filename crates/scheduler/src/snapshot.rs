@@ -67,6 +67,9 @@ impl NodeState {
         let allocatable = node.status.as_ref().and_then(|s| s.allocatable.as_ref());
         self.allocatable = Amounts::read(allocatable);
         self.pods_max = usize::try_from(self.allocatable.of("pods")).unwrap_or(0);
+        // A map takes 400 bytes as soon as there is anything in it.
+        let more = std::mem::take(&mut self.allocatable.more).into_iter();
+        self.allocatable.more = more.filter(|(name, most)| *most != 0 && name != "pods").collect();
         let spec = node.spec.as_ref();
         self.guarded = spec.is_some_and(|s| s.taints.is_some() || s.unschedulable == Some(true));
         let (name, labels) = (node.metadata.name.clone(), node.metadata.labels.clone());

@@ -83,6 +83,8 @@ impl Watcher {
                 self.wake(first.ok());
             }
             if !self.pull().await? {
+                // The initial events may have been very many.
+                self.ready.shrink_to(BATCH_CHANGES);
                 self.alarm = self.shelf.sleep(self.at, &self.interest);
             }
         }
