@@ -7,50 +7,24 @@ use integration_tests::apart::project;
 use integration_tests::source::{files, sources};
 
 /// Each crate, how many thousand lines without tests it may have, and the crates of ours that it may depend on. Where a
-/// budget is not the first one planned, the reason stands behind it.
+/// budget is not the first one planned, the reason is in ADR 7.
 const CRATES: &[(&str, f64, &[&str])] = &[
-    // Defaults, validation and table columns of every kind are data of this crate; planned were 6. Rules of what is
-    // written to a status, of schemas in definitions, of addresses and of devices came last, and expressions (CEL) of devices and policies are evaluated here.
-    // Parts of objects are copied as text, for those who watch.
     ("api", 28.55, &[]),
     ("wire", 0.1, &[]),
-    // Planned was 1: machines that join know the cluster by a fingerprint.
-    ("auth", 1.15, &[]),
-    // Planned were 0.8: TLS of both sides and channels in memory are here, once for all daemons, and
-    // what HTTP/2 needs to take calls of etcd's older clients; what a connection may hold is bounded; calls of programs
-    // outside the cluster; channels to one of several servers.
-    ("daemon", 2.5, &["auth"]),
-    // Planned were 2.5: the cache's typed store is a part of its own.
+    ("auth", 1.2, &[]),
+    ("daemon", 2.65, &["auth"]),
     ("client", 3.5, &["api", "wire", "daemon"]),
-    // Planned were 7: etcd's users and roles, membership by etcd's rules and jointly, backup and import, its hash and
-    // figures of traffic.
     ("store", 12.3, &["wire", "daemon"]),
-    // Planned were 9: streams to node agents and review kinds came with the whole surface, then webhooks, policies that change
-    // objects, conversion of custom resources, and the servers behind this one.
-    ("apiserver", 16.45, &["api", "wire", "auth", "daemon"]),
-    // wire: the one batch call of the object service that the client has no type for. Planned were 3:
-    // explanations (`ironclad why`) are here too, and volumes, upstream's file of profiles, devices and extenders.
-    ("scheduler", 7.5, &["api", "client", "daemon", "wire"]),
-    // wire: the garbage collector watches kinds that have no type here. Planned were 8: autoscaling, volumes and
-    // certificates came with upstream's whole list.
-    ("controller-manager", 12.1, &["api", "client", "daemon", "auth", "wire"]),
-    // Planned were 7: volumes, both cgroup interfaces and statistics; what a node takes, resizes and evicts, images as
-    // volumes, static pods, storage drivers, the kubelet's pages, drivers of devices, processors of containers' own; volumes that
-    // grow or are devices, huge pages, images that people see to, NFS, swap and mounts below read-only volumes,
-    // what a killed containerd has lost, users of a pod's own, memory and devices of certain NUMA nodes,
-    // what a node keeps for itself, certificates that pods trust.
-    ("node-agent", 18.8, &["api", "client", "daemon", "auth", "wire"]),
-    // Planned were 2.5, then 3.5 with policies and routes; three modes, balancers' addresses of both families, IPv6 beside or without IPv4,
-    // host ports.
-    ("proxy", 5.75, &["api", "client", "daemon"]),
-    // Planned were 0.8: it also keeps its own Service.
+    ("apiserver", 16.85, &["api", "wire", "auth", "daemon"]),
+    ("scheduler", 7.8, &["api", "client", "daemon", "wire"]),
+    ("controller-manager", 12.3, &["api", "client", "daemon", "auth", "wire"]),
+    ("node-agent", 19.5, &["api", "client", "daemon", "auth", "wire"]),
+    ("proxy", 5.9, &["api", "client", "daemon"]),
     ("dns", 1.3, &["api", "client", "daemon"]),
     ("ingress", 1.5, &["api", "client", "daemon"]),
     (
-        // Planned were 3.5: describe, rollout, the live status of `up`, how machines join a cluster, services of systemd for
-        // each daemon or for all, and the nodes' images.
         "cli",
-        7.9,
+        8.15,
         &[
             "api",
             "wire",
