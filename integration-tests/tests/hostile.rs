@@ -234,3 +234,21 @@ async fn a_flood_of_changes_expires_old_versions_but_not_the_watches_of_others()
     let mut late = Events::watch(&admin, &path).await.unwrap();
     assert_eq!(late.next().await.unwrap()["object"]["code"], 410);
 }
+
+#[tokio::test]
+async fn what_is_established_is_served_while_others_are_still_being_defined() {
+    let (_servers, admin) = start().await;
+    let mut events = Events::watch(&admin, &format!("{DEFINITIONS}?watch=1")).await.unwrap();
+    let toys = (0..8).map(|n| definition("toys", &format!("g{n}.example.com"), &json!({})));
+    let made = toys.map(|toy| admin.ask(Method::POST, DEFINITIONS, toy.to_string()));
+    let used = async {
+        for _ in 0..16 {
+            let event = events.next().await.unwrap();
+            if event["type"] == "MODIFIED" {
+                let group = event["object"]["spec"]["group"].as_str().unwrap();
+                ask(&admin, &format!("GET /apis/{group}/v1"), "", 200).await;
+            }
+        }
+    };
+    tokio::join!(futures::future::try_join_all(made), used).0.unwrap();
+}

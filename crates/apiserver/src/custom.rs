@@ -21,6 +21,8 @@ const QUEUE: &str = "crdEstablishing";
 const MANAGER: &str = "kube-apiserver";
 /// When what failed is tried again.
 const RETRY: Duration = Duration::from_secs(1);
+/// How long a request waits for the catalog.
+const CATCH_UP_MAX: Duration = Duration::from_secs(1);
 /// When objects that were asked to go are looked at again, if nothing is heard of them.
 const LOOK_AGAIN: Duration = Duration::from_secs(10);
 
@@ -71,6 +73,14 @@ pub(crate) fn start(api: &Arc<Api>, ctx: &Context) {
 }
 
 /// Whether a definition waits for its objects to be gone.
+/// Waits until the catalog shows all definitions that a client can have seen here: who has heard that one is established uses it
+/// at once.
+pub(crate) async fn catch_up(api: &Api) {
+    let (changed, mut defined) = (api.cache.shelf(SHELF).changed(), api.defined.subscribe());
+    // After that the catalog answers as it is.
+    let _late = tokio::time::timeout(CATCH_UP_MAX, defined.wait_for(|at| *at >= changed)).await;
+}
+
 fn goes(definition: &Value) -> bool {
     api::meta::deletion_timestamp(definition).is_some()
         && api::meta::finalizers(definition).any(|f| f == names::CLEANUP)
@@ -86,10 +96,12 @@ fn reread(found: Found, known: Vec<Definition>) -> Vec<Definition> {
 }
 
 fn refresh(api: &Api, known: Vec<Definition>) -> Vec<Definition> {
-    let definitions = reread(api.cache.shelf(SHELF).list("", ""), known);
+    let (found, changed) = api.cache.shelf(SHELF).snapshot("", "");
+    let definitions = reread(found, known);
     let rows: Vec<_> = definitions.iter().flat_map(|d| &d.rows).cloned().collect();
     let catalog = api.catalog.load().with_custom(rows);
     api.catalog.store(Arc::new(catalog));
+    api.defined.send_replace(changed);
     definitions
 }
 

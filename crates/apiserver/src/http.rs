@@ -83,6 +83,7 @@ async fn answer(
     api.authorizer.check(&user, &ask)?;
     match &target {
         Target::Groups { .. } | Target::Group(_) | Target::Version { .. } => {
+            crate::custom::catch_up(api).await;
             discovery::answer(api, &target, accept)
         }
         _ => discovery::other(api, ctx, &path, parts.uri.query().unwrap_or(""), accept),
@@ -99,7 +100,12 @@ async fn resource(
     path: ResourcePath,
     accept: Option<&str>,
 ) -> Result<HttpResponse, ApiError> {
-    let found = api.catalog.load().find(&path.group, &path.version, &path.resource).cloned();
+    let find = || api.catalog.load().find(&path.group, &path.version, &path.resource).cloned();
+    let mut found = find();
+    if found.is_none() {
+        Box::pin(crate::custom::catch_up(api)).await;
+        found = find();
+    }
     let query = Query::new(parts.uri.query().unwrap_or(""));
     let method = parts.method.clone();
     let read =

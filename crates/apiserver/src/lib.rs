@@ -129,6 +129,7 @@ async fn connect(
     };
     let api = Arc::new(Api {
         catalog: ArcSwap::from_pointee(catalog),
+        defined: tokio::sync::watch::Sender::new(0),
         authorizer: Arc::new(layers::authorize::Authorizer::new(cache.clone())),
         authenticator,
         network: hooks::service::Network::parse(&config.service_cidr, &config.node_ports)?,

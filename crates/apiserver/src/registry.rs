@@ -44,6 +44,8 @@ pub(crate) mod watch;
 #[derive(Debug)]
 pub(crate) struct Api {
     pub(crate) catalog: ArcSwap<Catalog>,
+    /// The revision up to which the catalog shows the definitions of custom resources.
+    pub(crate) defined: tokio::sync::watch::Sender<i64>,
     pub(crate) cache: Arc<Cache>,
     pub(crate) etcd: Etcd,
     pub(crate) newest: Newest,
