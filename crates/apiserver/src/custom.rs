@@ -72,7 +72,6 @@ pub(crate) fn start(api: &Arc<Api>, ctx: &Context) {
     });
 }
 
-/// Whether a definition waits for its objects to be gone.
 /// Waits until the catalog shows all definitions that a client can have seen here: who has heard that one is established uses it
 /// at once.
 pub(crate) async fn catch_up(api: &Api) {
@@ -81,6 +80,7 @@ pub(crate) async fn catch_up(api: &Api) {
     let _late = tokio::time::timeout(CATCH_UP_MAX, defined.wait_for(|at| *at >= changed)).await;
 }
 
+/// Whether a definition waits for its objects to be gone.
 fn goes(definition: &Value) -> bool {
     api::meta::deletion_timestamp(definition).is_some()
         && api::meta::finalizers(definition).any(|f| f == names::CLEANUP)
