@@ -17,7 +17,9 @@ use crate::layout::Layout;
 /// How long --detach waits for what it has started.
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long daemons may take to end.
-const END_TIMEOUT: Duration = Duration::from_secs(5);
+const END_TIMEOUT: Duration = Duration::from_secs(15);
+/// And then their threads.
+const THREADS_TIMEOUT: Duration = Duration::from_secs(5);
 const RESTART_FIRST: Duration = Duration::from_millis(200);
 const RESTART_MOST: Duration = Duration::from_secs(30);
 
@@ -63,7 +65,7 @@ where
                 () = stop.cancelled() => {}
             }
         });
-        let ended = work(ctx.clone()).await;
+        let ended = to_its_end(work(ctx.clone()), &ctx).await;
         let waited = std::env::var(WAITED).ok().and_then(|text| text.parse::<u64>().ok());
         let waited = if ctx.health.has_started() { Some(0) } else { waited };
         match (ended, waited) {
@@ -71,10 +73,33 @@ where
             (ended, _) => ended,
         }
     });
-    runtime.shutdown_timeout(END_TIMEOUT);
+    runtime.shutdown_timeout(THREADS_TIMEOUT);
     // Gone already if `down --purge` was quicker.
     let _ = std::fs::remove_file(layout.pid());
     ended
+}
+
+/// Runs `work`. Once shutdown has begun, it and its tasks are given [`END_TIMEOUT`].
+async fn to_its_end(
+    work: impl Future<Output = anyhow::Result<()>>,
+    ctx: &Context,
+) -> anyhow::Result<()> {
+    let whole = async {
+        let ended = work.await;
+        // Who is stopped while it starts has not waited for what it began.
+        if ctx.shutdown.is_cancelled() { ctx.tasks.join().await.and(ended) } else { ended }
+    };
+    let overdue = async {
+        ctx.shutdown.cancelled().await;
+        tokio::time::sleep(END_TIMEOUT).await;
+    };
+    tokio::select! {
+        ended = whole => ended,
+        () = overdue => {
+            let late = format!("some daemons did not end within {END_TIMEOUT:?}");
+            Err(ctx.tasks.failure().unwrap_or_else(|| anyhow::anyhow!(late)))
+        }
+    }
 }
 
 /// Becomes a new process after a while, longer than the one `waited` before; unless we are told to end.

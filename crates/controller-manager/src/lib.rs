@@ -197,7 +197,9 @@ async fn work(client: Client, ctx: Context, leading: CancellationToken) {
     });
     // Unlike a join, this asks only those that were woken.
     let all = FuturesUnordered::from_iter(controllers);
-    all.push(loops(&client, &cache, &executor, &inner, &leading).boxed());
+    // Some wait for a cache that is not filled any more once leadership has ended.
+    let others = leading.run_until_cancelled(loops(&client, &cache, &executor, &inner, &leading));
+    all.push(others.map(drop).boxed());
     all.count().await;
 }
 

@@ -102,7 +102,13 @@ impl Tasks {
     pub async fn join(&self) -> anyhow::Result<()> {
         self.tracker.close();
         self.tracker.wait().await;
-        self.failure.lock().take().map_or(Ok(()), Err)
+        self.failure().map_or(Ok(()), Err)
+    }
+
+    /// Takes the first failure of a part, if there was one.
+    #[must_use]
+    pub fn failure(&self) -> Option<anyhow::Error> {
+        self.failure.lock().take()
     }
 }
 
