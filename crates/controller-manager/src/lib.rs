@@ -191,6 +191,7 @@ async fn work(client: Client, ctx: Context, leading: CancellationToken) {
     let executor =
         Executor::new(client.clone(), Recorder::start(client.clone(), COMPONENT, "", &inner));
     Pulses::listen(&cache, &inner.clock);
+    controllers::daemonset::forget_nodes();
     let controllers = CONTROLLERS.iter().map(|row| {
         let executor = executor.named(&source(row.name));
         controller::run(*row, cache.clone(), executor, inner.clone(), leading.clone()).boxed()

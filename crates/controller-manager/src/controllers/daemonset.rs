@@ -11,8 +11,9 @@ use client::fit::{selected, tolerates};
 use client::{Action, Cache, Controller, Error, Key, Plan, Wake};
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet};
-use k8s_openapi::api::core::v1::{Node, Pod, PodSpec, Taint, Toleration};
+use k8s_openapi::api::core::v1::{Node, Pod, PodSpec, Toleration};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
+use parking_lot::Mutex;
 use serde_json::json;
 
 use crate::pods::{
@@ -35,11 +36,44 @@ const TOLERATED: [(&str, &str); 6] = [
 ];
 const GENERATION: &str = "deprecated.daemonset.template.generation";
 
+/// What a node is to a DaemonSet.
+#[derive(Debug)]
+struct Fit {
+    node: String,
+    /// It should have a pod.
+    should: bool,
+    /// It may keep one that it has.
+    may: bool,
+}
+
+/// All nodes, and the DaemonSet that they were compared with.
+type Compared = (Arc<DaemonSet>, Arc<[Fit]>);
+
+/// By the uid of the set. Its pods change far more often than its template or the labels and taints of nodes.
+static COMPARED: Mutex<BTreeMap<String, Compared>> = Mutex::new(BTreeMap::new());
+
+/// Nodes have changed, or may have while another was leading.
+pub(crate) fn forget_nodes() {
+    COMPARED.lock().clear();
+}
+
+/// Reads the nodes only if they or the set's spec have changed since the last time.
+fn fits(cache: &Cache, uid: &str, set: &Arc<DaemonSet>) -> Arc<[Fit]> {
+    // Held while nodes are read, so that a change of one meanwhile discards the result.
+    let mut compared = COMPARED.lock();
+    if let Some((_, fits)) = compared.get(uid).filter(|(old, _)| old.spec == set.spec) {
+        return fits.clone();
+    }
+    let fits = compare(set, &cache.list::<Node>());
+    compared.insert(uid.to_owned(), (set.clone(), fits.clone()));
+    fits
+}
+
 /// A DaemonSet with the nodes, its pods and its history.
 #[derive(Debug)]
 pub struct Seen {
     set: Arc<DaemonSet>,
-    nodes: Vec<Arc<Node>>,
+    nodes: Arc<[Fit]>,
     /// Controlled by the set, selected or not.
     own: Vec<Arc<Pod>>,
     /// Selected, and controlled by nobody.
@@ -75,19 +109,26 @@ impl Controller for DaemonSets {
             let same = old.zip(new).is_some_and(|(old, new)| {
                 old.spec == new.spec && old.metadata.labels == new.metadata.labels
             });
-            if same { Vec::new() } else { cache.keys("DaemonSet") }
+            if same {
+                return Vec::new();
+            }
+            forget_nodes();
+            cache.keys("DaemonSet")
         }),
     ];
 
     fn observe(cache: &Cache, key: &Key) -> Option<Seen> {
-        let set = cache.at::<DaemonSet>(key)?;
+        let Some(set) = cache.at::<DaemonSet>(key) else {
+            COMPARED.lock().retain(|_, (set, _)| Key::of(&set.metadata) != *key);
+            return None;
+        };
         let uid = set.metadata.uid.as_deref().unwrap_or_default();
         let revisions = cache.find::<ControllerRevision>("owner", uid);
         let own: BTreeSet<_> = revisions.iter().map(|r| r.metadata.uid.clone()).collect();
         let others = cache.find::<ControllerRevision>("namespace", &key.namespace);
         let others = others.iter().filter(|r| !own.contains(&r.metadata.uid));
         Some(Seen {
-            nodes: cache.list::<Node>(),
+            nodes: fits(cache, uid, &set),
             own: cache.find::<Pod>("owner", uid),
             orphans: orphans(cache, &key.namespace, selector(&set)),
             strays: others
@@ -213,20 +254,19 @@ fn by_node(own: &[Arc<Pod>]) -> ByNode<'_> {
     by_node
 }
 
-/// Whether a node should have a pod, and whether it may keep one that it has.
-fn wanted(spec: &PodSpec, node: &Node) -> (bool, bool) {
-    let name = node.metadata.name.as_deref();
+fn compare(set: &DaemonSet, nodes: &[Arc<Node>]) -> Arc<[Fit]> {
+    let spec = set.spec.as_ref().and_then(|s| s.template.spec.clone()).unwrap_or_default();
     let named = spec.node_name.as_deref().filter(|n| !n.is_empty());
-    if named.is_some_and(|n| Some(n) != name) || !selected(spec, node) {
-        return (false, false);
-    }
-    let tolerations = tolerations(spec);
-    let taints = node.spec.as_ref().and_then(|s| s.taints.as_deref()).unwrap_or_default();
-    let repels = |effects: &[&str]| {
-        let untolerated = |t: &Taint| !tolerates(&tolerations, t);
-        taints.iter().any(|t| effects.contains(&t.effect.as_str()) && untolerated(t))
+    let tolerations = tolerations(&spec);
+    let fit = |node: &Arc<Node>| {
+        let name = node.metadata.name.as_deref().unwrap_or_default();
+        let taints = node.spec.as_ref().and_then(|s| s.taints.as_deref()).unwrap_or_default();
+        let repels =
+            |effect: &str| taints.iter().any(|t| t.effect == effect && !tolerates(&tolerations, t));
+        let may = named.is_none_or(|n| n == name) && selected(&spec, node) && !repels("NoExecute");
+        Fit { node: name.to_owned(), should: may && !repels("NoSchedule"), may }
     };
-    (!repels(&["NoSchedule", "NoExecute"]), !repels(&["NoExecute"]))
+    nodes.iter().map(fit).collect()
 }
 
 fn tolerations(spec: &PodSpec) -> Vec<Toleration> {
@@ -258,15 +298,14 @@ struct Turn<'a> {
     /// The hash of the template of now.
     hash: &'a str,
     by_node: &'a ByNode<'a>,
-    nodes: &'a [Arc<Node>],
+    nodes: &'a [Fit],
     now: Timestamp,
 }
 
 impl<'a> Turn<'a> {
     fn surge(&self) -> (i32, i32) {
         let spec = self.set.spec.as_ref();
-        let template = spec.and_then(|s| s.template.spec.as_ref());
-        let desired = self.nodes.iter().filter(|n| template.is_some_and(|t| wanted(t, n).0));
+        let desired = self.nodes.iter().filter(|fit| fit.should);
         let desired = i32::try_from(desired.count()).unwrap_or(i32::MAX);
         let rolling = spec.and_then(|s| s.update_strategy.as_ref());
         let rolling = rolling.and_then(|s| s.rolling_update.as_ref());
@@ -288,20 +327,17 @@ impl<'a> Turn<'a> {
     /// Nodes that lack a pod, pods that are too many, and in how many seconds to look again.
     fn missing_and_extra(&self) -> (Vec<&'a str>, Vec<&'a Pod>, Option<i64>) {
         let (mut create, mut delete, mut wait) = (Vec::new(), Vec::new(), None::<i64>);
-        let template = self.set.spec.as_ref().and_then(|s| s.template.spec.clone());
-        let template = template.unwrap_or_default();
         let surging = self.surge().0 > 0;
         let mut known = BTreeSet::new();
-        for node in self.nodes {
-            let name = node.metadata.name.as_deref().unwrap_or_default();
+        for fit in self.nodes {
+            let name = fit.node.as_str();
             known.insert(name);
             let pods = self.by_node.get(name).map(Vec::as_slice).unwrap_or_default();
-            let (should, may) = wanted(&template, node);
-            if !may {
+            if !fit.may {
                 delete.extend(pods.iter().copied().filter(|p| !Self::leaving(p)));
                 continue;
             }
-            if should && pods.is_empty() {
+            if fit.should && pods.is_empty() {
                 create.push(name);
             }
             let mut running: Vec<&Pod> = Vec::new();
@@ -346,13 +382,11 @@ impl<'a> Turn<'a> {
 
     /// Adds what brings the template of now to nodes that have an older one.
     fn roll(&self, create: &mut Vec<&'a str>, delete: &mut Vec<&'a Pod>) {
-        let template = self.set.spec.as_ref().and_then(|s| s.template.spec.clone());
-        let template = template.unwrap_or_default();
         let (max_surge, max_unavailable) = self.surge();
         let (mut surged, mut unavailable) = (0, 0);
         let (mut at_once, mut in_turn) = (Vec::new(), Vec::new());
-        for node in self.nodes.iter().filter(|n| wanted(&template, n).0) {
-            let name = node.metadata.name.as_deref().unwrap_or_default();
+        for fit in self.nodes.iter().filter(|fit| fit.should) {
+            let name = fit.node.as_str();
             let pods = self.by_node.get(name).map(Vec::as_slice).unwrap_or_default();
             let of = |new: bool| {
                 pods.iter().copied().rev().find(|p| {
@@ -430,12 +464,11 @@ impl<'a> Turn<'a> {
 fn status(plan: Plan, seen: &Seen, by_node: &ByNode<'_>, hash: &str, now: Timestamp) -> Plan {
     let set = &*seen.set;
     let Some(spec) = &set.spec else { return plan };
-    let template = spec.template.spec.clone().unwrap_or_default();
     let (mut desired, mut current, mut stray) = (0, 0, 0);
     let (mut ready, mut available, mut updated) = (0, 0, 0);
-    for node in &seen.nodes {
-        let pods = by_node.get(node.metadata.name.as_deref().unwrap_or_default());
-        if !wanted(&template, node).0 {
+    for fit in seen.nodes.iter() {
+        let pods = by_node.get(fit.node.as_str());
+        if !fit.should {
             stray += i32::from(pods.is_some());
             continue;
         }

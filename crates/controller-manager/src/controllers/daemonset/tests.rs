@@ -44,7 +44,7 @@ impl Cluster {
         let seen = Seen {
             strays: Vec::new(),
             set: Arc::new(self.set.clone()),
-            nodes: self.nodes.clone(),
+            nodes: compare(&self.set, &self.nodes),
             own: self.pods.clone(),
             orphans: Vec::new(),
             revisions: self.revisions.clone(),
@@ -200,4 +200,16 @@ fn a_duplicate_revision_replaces_no_pod() {
     cluster.revisions.push(Arc::new(copy));
     let label = json!({"metadata": {"labels": {HASH: "copy"}}});
     assert_eq!(cluster.plan().actions, [Action::merge(&*cluster.pods[0], label)]);
+}
+
+#[test]
+fn nodes_are_read_again_only_after_they_or_the_spec_have_changed() {
+    let read = |nodes: Vec<Node>, image: &str| {
+        let cache = Cache::fixed().with::<Node>(client::Select::all(), nodes);
+        fits(&cache, "d", &Arc::new(set(image, json!({})))).len()
+    };
+    let one = || vec![Node::clone(&node("a", json!([])))];
+    assert_eq!([read(one(), "a"), read(vec![], "a"), read(vec![], "b")], [1, 1, 0]);
+    forget_nodes();
+    assert_eq!(read(one(), "b"), 1);
 }
