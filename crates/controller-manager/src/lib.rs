@@ -59,8 +59,8 @@ use controllers::devices::{ClaimRelease, PodClaims};
 use controllers::disruption::Disruptions;
 use controllers::disruption::stale::StaleDisruptions;
 use controllers::endpoints::{EndpointsLeft, EndpointsObjects};
-use controllers::endpointslice::EndpointSlices;
 use controllers::endpointslice::mirroring::EndpointsMirror;
+use controllers::endpointslice::{EndpointSlices, hints};
 use controllers::ephemeral::EphemeralVolumes;
 use controllers::eviction::{PodEviction, troubled};
 use controllers::ipam::{self, NodeRanges, range_of};
@@ -76,7 +76,7 @@ use controllers::servicecidr::ServiceCidrs;
 use controllers::statefulset::StatefulSets;
 use controllers::ttl::NodeTtl;
 use controllers::volumes::expansion::VolumeExpander;
-use controllers::volumes::{VolumeBinder, VolumeReclaim};
+use controllers::volumes::{VolumeBinder, VolumeReclaim, claim_of, free_in, not_bound};
 
 const COMPONENT: &str = "kube-controller-manager";
 
@@ -252,7 +252,9 @@ pub fn kinds(client: &Client) -> CacheBuilder {
             Select::all().index("owner", owner_uids).index("namespace", namespace_of),
         )
         .kind::<Pod>(indexed_pods())
-        .kind::<Service>(Select::all().index("namespace", namespace_of))
+        .kind::<Service>(
+            Select::all().index("namespace", namespace_of).index("shares", hints::by_shares),
+        )
         .kind::<EndpointSlice>(Select::all().index("service", service_of))
         .kind::<Endpoints>(Select::all())
         .kind::<Namespace>(Select::all())
@@ -262,13 +264,17 @@ pub fn kinds(client: &Client) -> CacheBuilder {
             Select::many()
                 .project(&kept::NODE)
                 .index("range", range_of)
-                .index("troubled", troubled),
+                .index("troubled", troubled)
+                .index("weight", hints::weight_of),
         )
         .kind::<PersistentVolumeClaim>(
-            Select::all().trim(kept::claim).index("namespace", namespace_of),
+            Select::all()
+                .trim(kept::claim)
+                .index("unbound", not_bound)
+                .index("namespace", namespace_of),
         )
         .kind::<PersistentVolume>(
-            Select::all().trim(kept::volume).index("claim", controllers::volumes::claim_of),
+            Select::all().trim(kept::volume).index("claim", claim_of).index("free", free_in),
         )
         .kind::<ServiceCIDR>(Select::all())
         .kind::<IPAddress>(Select::all())

@@ -20,7 +20,7 @@ use super::endpoints::{
 };
 use crate::pods::{is_ended, is_ready};
 
-mod hints;
+pub(crate) mod hints;
 pub mod mirroring;
 
 const SERVICE_NAME: &str = "kubernetes.io/service-name";

@@ -49,6 +49,18 @@ pub fn claim_of(volume: &PersistentVolume) -> Vec<String> {
     claim_key(volume).map(|key| key.to_string()).into_iter().collect()
 }
 
+/// Index of volumes: the class of those that are for no claim.
+pub(crate) fn free_in(volume: &PersistentVolume) -> Vec<String> {
+    let free = volume.spec.iter().filter(|spec| spec.claim_ref.is_none());
+    free.map(|spec| spec.storage_class_name.clone().unwrap_or_default()).collect()
+}
+
+/// Index of claims: those that are not bound, under the empty value.
+pub(crate) fn not_bound(claim: &PersistentVolumeClaim) -> Vec<String> {
+    let phase = claim.status.as_ref().and_then(|s| s.phase.as_deref());
+    (phase != Some("Bound")).then(String::new).into_iter().collect()
+}
+
 /// Makes the class `local-path`, the default one where there is no other, unless it is there.
 pub async fn create_class(client: Client, cache: Cache) {
     if BASE.read().is_empty() {
@@ -90,7 +102,7 @@ pub struct SeenClaim {
     claim: Arc<PersistentVolumeClaim>,
     /// The volume that it names.
     named: Option<Arc<PersistentVolume>>,
-    /// All volumes, where it names none.
+    /// Where it names none: those reserved for it, and the free ones of its class.
     volumes: Vec<Arc<PersistentVolume>>,
     class: Option<Arc<StorageClass>>,
     default_class: Option<String>,
@@ -124,9 +136,13 @@ impl Controller for VolumeBinder {
         let spec = claim.spec.clone().unwrap_or_default();
         let name = spec.volume_name.filter(|name| !name.is_empty());
         let named = name.as_ref().and_then(|name| cache.get::<PersistentVolume>("", name));
-        let volumes = if name.is_some() { Vec::new() } else { cache.list::<PersistentVolume>() };
-        let class = spec.storage_class_name.filter(|name| !name.is_empty());
-        let class = class.and_then(|name| cache.get::<StorageClass>("", &name));
+        let class = spec.storage_class_name.unwrap_or_default();
+        let mut volumes = Vec::new();
+        if name.is_none() {
+            volumes.extend(cache.find::<PersistentVolume>("claim", &key.to_string()));
+            volumes.extend(cache.find::<PersistentVolume>("free", &class));
+        }
+        let class = cache.get::<StorageClass>("", &class);
         // The newest of several counts.
         let classes = cache.list::<StorageClass>();
         let defaults = classes.iter().filter(|class| is_default(class));
@@ -173,11 +189,8 @@ impl Controller for VolumeBinder {
 
 /// The claims that still look for a volume, or have lost theirs.
 fn unbound(cache: &Cache) -> Vec<Key> {
-    let claims = cache.list::<PersistentVolumeClaim>();
-    let open = claims
-        .iter()
-        .filter(|claim| claim.status.as_ref().and_then(|s| s.phase.as_deref()) != Some("Bound"));
-    open.map(|claim| Key::of(&claim.metadata)).collect()
+    let claims = cache.find::<PersistentVolumeClaim>("unbound", "");
+    claims.iter().map(|claim| Key::of(&claim.metadata)).collect()
 }
 
 fn event(

@@ -60,13 +60,26 @@ fn weight(node: &Node) -> Option<(&String, i64)> {
     Some((zone, Quantity::parse(&cpu.0).ok()?.milli_value()))
 }
 
+/// Index of nodes: `zone/processors` of those that count for shares. Most nodes are alike, so there are few values.
+pub(crate) fn weight_of(node: &Node) -> Vec<String> {
+    weight(node).map(|(zone, cpu)| format!("{zone}/{cpu}")).into_iter().collect()
+}
+
+/// Index of Services: those whose hints follow from shares, under the empty value.
+pub(crate) fn by_shares(service: &Service) -> Vec<String> {
+    (mode(service) == Mode::Shares).then(String::new).into_iter().collect()
+}
+
 /// Processors of ready nodes by zone, for Services whose hints follow from them; else nothing.
 pub(super) fn zones(cache: &Cache, service: &Service) -> BTreeMap<String, i64> {
     let mut zones = BTreeMap::new();
     if mode(service) == Mode::Shares {
-        for node in cache.list::<Node>() {
-            if let Some((zone, cpu)) = weight(&node) {
-                *zones.entry(zone.clone()).or_default() += cpu;
+        for value in cache.values::<Node>("weight") {
+            if let Some((zone, cpu)) = value.rsplit_once('/')
+                && let Ok(cpu) = cpu.parse::<i64>()
+            {
+                let nodes = cache.count_at::<Node>("weight", &value) as i64;
+                *zones.entry(zone.to_owned()).or_default() += cpu.saturating_mul(nodes);
             }
         }
     }
@@ -76,15 +89,14 @@ pub(super) fn zones(cache: &Cache, service: &Service) -> BTreeMap<String, i64> {
 /// A node whose weight or zone changes wakes the Services to which that matters.
 pub(super) fn services_of(cache: &Cache, changed: &Changed<'_>) -> Vec<Key> {
     let (old, new) = (changed.old_as::<Node>(), changed.new_as::<Node>());
-    let moved = old.map(zone_of) != new.map(zone_of)
-        && !cache.find::<Pod>("node", &changed.key.name).is_empty();
-    let weighs = old.and_then(weight) != new.and_then(weight);
-    if !moved && !weighs {
+    if old.map(zone_of) != new.map(zone_of) && cache.count_at::<Pod>("node", &changed.key.name) > 0
+    {
+        return cache.keys("Service");
+    }
+    if old.and_then(weight) == new.and_then(weight) {
         return Vec::new();
     }
-    let services = cache.list::<Service>();
-    let woken = services.iter().filter(|service| moved || mode(service) == Mode::Shares);
-    woken.map(|service| Key::of(&service.metadata)).collect()
+    cache.find::<Service>("shares", "").iter().map(|service| Key::of(&service.metadata)).collect()
 }
 
 /// Gives hints to the endpoints of a Service that are of one family.
@@ -170,6 +182,8 @@ fn deal(zones: &BTreeMap<String, i64>, homes: &[Option<String>]) -> Option<Vec<S
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     fn dealt(zones: &[(&str, i64)], homes: &[&str]) -> Option<Vec<String>> {
@@ -196,5 +210,21 @@ mod tests {
         assert_eq!(dealt(&[("a", 1000), ("b", 1000)], &["a"]), None);
         assert_eq!(dealt(&[("a", 1000)], &["a", "a"]), None);
         assert_eq!(dealt(&[("a", 1000), ("b", 1000), ("c", 4000)], &["a", "b", "c"]), None);
+    }
+
+    #[test]
+    fn a_zone_weighs_what_its_ready_nodes_have() {
+        let nodes =
+            [("a", "2", "True"), ("a", "2", "True"), ("a", "1", "True"), ("b", "2", "False")];
+        let nodes = nodes.iter().enumerate().map(|(i, (zone, cpu, ready))| {
+            let node = json!({"metadata": {"name": i.to_string(), "labels": {ZONE: zone}},
+                "status": {"allocatable": {"cpu": cpu}, "conditions": [{"type": "Ready", "status": ready}]}});
+            serde_json::from_value(node).unwrap()
+        });
+        let cache = Cache::fixed()
+            .with::<Node>(client::Select::all().index("weight", weight_of), nodes.collect());
+        let mut service = Service::default();
+        service.metadata.annotations = Some([(MODES[0].to_owned(), "Auto".to_owned())].into());
+        assert_eq!(zones(&cache, &service), BTreeMap::from([("a".to_owned(), 5000)]));
     }
 }
