@@ -262,10 +262,13 @@ pub struct Constraint {
 pub enum Counted {
     /// Those with such labels.
     Selected(LabelSelector),
-    /// Those of the same controller.
-    Siblings,
-    /// Those behind the same Services: they have all these labels.
-    Served(BTreeMap<String, String>),
+    /// Those behind the same Services, and of the same controller if that keeps replicas.
+    Peers {
+        /// What the pod's Services select.
+        labels: BTreeMap<String, String>,
+        /// Whether the controller has to be the same.
+        siblings: bool,
+    },
 }
 
 /// The selectors of Services, by namespace and name.
@@ -279,14 +282,20 @@ impl Counted {
     /// Against whom a pod is spread that has no constraints of its own, if anybody.
     pub(crate) fn by_default(pod: &Pod, services: &Services) -> Option<Self> {
         let meta = &pod.metadata;
-        if meta.owner_references.iter().flatten().any(|o| o.controller == Some(true)) {
-            return Some(Self::Siblings);
-        }
-        let labels = meta.labels.as_ref()?;
-        let selectors = services.get(meta.namespace.as_ref()?)?.values();
-        let shared: BTreeMap<String, String> =
-            selectors.filter(|s| has_all(labels, s)).flat_map(BTreeMap::clone).collect();
-        (!shared.is_empty()).then_some(Self::Served(shared))
+        let siblings = meta.owner_references.iter().flatten().any(|owner| {
+            let kind = (owner.api_version.as_str(), owner.kind.as_str());
+            owner.controller == Some(true)
+                && matches!(
+                    kind,
+                    ("apps/v1", "ReplicaSet" | "StatefulSet") | ("v1", "ReplicationController")
+                )
+        });
+        let near = meta.namespace.as_ref().and_then(|namespace| services.get(namespace));
+        let selectors = near.into_iter().flat_map(BTreeMap::values);
+        let own =
+            selectors.filter(|s| meta.labels.as_ref().is_some_and(|labels| has_all(labels, s)));
+        let labels: BTreeMap<String, String> = own.flat_map(BTreeMap::clone).collect();
+        (siblings || !labels.is_empty()).then_some(Self::Peers { labels, siblings })
     }
 }
 
@@ -298,8 +307,9 @@ impl Constraint {
             && !other.leaving
             && match &self.counts {
                 Counted::Selected(selector) => selects(selector, &other.labels),
-                Counted::Siblings => own.owner == other.owner,
-                Counted::Served(labels) => has_all(&other.labels, labels),
+                Counted::Peers { labels, siblings } => {
+                    (!*siblings || own.owner == other.owner) && has_all(&other.labels, labels)
+                }
             }
     }
 }
@@ -600,5 +610,24 @@ mod tests {
         assert!(other.spread.is_empty() && far.spread.is_empty());
         let counts = |of: &Ask| own.spread[0].counts(&own.shape, &of.shape);
         assert_eq!([&own, &other, &far].map(counts), [true, false, false]);
+    }
+
+    #[test]
+    fn services_and_controllers_of_replicas_both_narrow_whom_a_pod_is_spread_against() {
+        let web = BTreeMap::from([("app".to_owned(), "web".to_owned())]);
+        let mut snapshot = crate::snapshot::Snapshot::default();
+        snapshot.services.entry("ns".into()).or_default().insert("s".into(), web);
+        let pods = [("ReplicaSet", "web"), ("ReplicaSet", "db"), ("Other", "web"), ("Other", "db")];
+        let asks = pods.map(|(kind, app)| {
+            let owner = json!({"apiVersion": "apps/v1", "kind": kind, "name": "o", "uid": kind, "controller": true});
+            let pod = json!({"metadata": {"namespace": "ns", "labels": {"app": app}, "ownerReferences": [owner]}});
+            snapshot.ask(&serde_json::from_value::<Pod>(pod).unwrap())
+        });
+        let counted =
+            |own: &Ask| asks.each_ref().map(|of| own.spread[0].counts(&own.shape, &of.shape));
+        assert_eq!(counted(&asks[0]), [true, false, false, false]);
+        assert_eq!(counted(&asks[1]), [true, true, false, false]);
+        assert_eq!(counted(&asks[2]), [true, false, true, false]);
+        assert!(asks[3].spread.is_empty());
     }
 }
