@@ -345,6 +345,8 @@ pub struct Ask {
     pub node_required: Option<NodeSelector>,
     /// What its node should fulfil.
     pub node_preferred: Vec<PreferredSchedulingTerm>,
+    /// Whether it has a rule that restarts all its containers, which not every node can do.
+    pub restarts_all: bool,
     /// How it is spread.
     pub spread: Vec<Constraint>,
     /// The images of its containers.
@@ -404,7 +406,8 @@ impl Ask {
         let since = status.and_then(|s| s.start_time.as_ref());
         let since = since.or(pod.metadata.creation_timestamp.as_ref());
         let group = pod.metadata.labels.as_ref().and_then(|l| l.get(GROUP).zip(l.get(GROUP_MIN)));
-        let images = spec.init_containers.iter().flatten().chain(&spec.containers);
+        let containers = spec.init_containers.iter().flatten().chain(&spec.containers);
+        let mut rules = containers.clone().flat_map(|c| c.restart_policy_rules.iter().flatten());
         let volumes = || spec.volumes.iter().flatten();
         let own = |v: &Volume| {
             v.ephemeral
@@ -439,9 +442,10 @@ impl Ask {
                 disks: volumes().flat_map(Volume::disks).collect(),
             },
             ephemeral: volumes().filter_map(own).collect(),
-            images: images.filter_map(|c| c.image.as_deref().map(tagged)).collect(),
+            images: containers.filter_map(|c| c.image.as_deref().map(tagged)).collect(),
             shape: Arc::new(shape),
             spread,
+            restarts_all: rules.any(|rule| rule.action == "RestartAllContainers"),
             node_required: node_affinity
                 .and_then(|a| a.required_during_scheduling_ignored_during_execution.clone()),
             node_preferred: node_affinity

@@ -75,7 +75,6 @@ const PLUGINS: &[Known] = &[
     known("NodeResourcesBalancedAllocation", "preScore score", 1),
     known("ImageLocality", "score", 1),
     known("DefaultBinder", "bind", 0),
-    // May be named, and refuses no node: what nodes declare is not compared.
     known("NodeDeclaredFeatures", "preFilter filter", 0),
 ];
 

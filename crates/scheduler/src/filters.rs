@@ -44,13 +44,15 @@ pub enum Plugin {
     NodeVolumeLimits,
     /// Its devices.
     DynamicResources,
+    /// A feature that the node does not declare.
+    NodeDeclaredFeatures,
     /// A program of somebody else.
     Extender,
 }
 
 impl Plugin {
     /// All that refuse nodes, in upstream's order.
-    pub const FILTERS: [Self; 13] = [
+    pub const FILTERS: [Self; 14] = [
         Self::NodeUnschedulable,
         Self::NodeName,
         Self::TaintToleration,
@@ -64,6 +66,7 @@ impl Plugin {
         Self::PodTopologySpread,
         Self::InterPodAffinity,
         Self::DynamicResources,
+        Self::NodeDeclaredFeatures,
     ];
 
     /// Its name.
@@ -84,6 +87,7 @@ impl Plugin {
             Self::VolumeZone => "VolumeZone",
             Self::NodeVolumeLimits => "NodeVolumeLimits",
             Self::DynamicResources => "DynamicResources",
+            Self::NodeDeclaredFeatures => "NodeDeclaredFeatures",
             Self::Extender => "Extender",
         }
     }
@@ -105,6 +109,7 @@ impl Plugin {
             Self::PodTopologySpread => ask.spread.iter().any(|constraint| constraint.hard),
             Self::InterPodAffinity => !near.is_empty(),
             Self::DynamicResources => !ask.devices.is_empty() || ask.extended.is_open(),
+            Self::NodeDeclaredFeatures => ask.restarts_all,
             _ => true,
         }
     }
@@ -126,6 +131,7 @@ impl Plugin {
             Self::PodTopologySpread => spread(cycle, id),
             Self::InterPodAffinity => near(cycle, id),
             Self::DynamicResources => devices(cycle, node),
+            Self::NodeDeclaredFeatures => features(node),
             // Asked for the whole group at once, and for all nodes.
             Self::Group | Self::Extender => None,
         }
@@ -276,6 +282,13 @@ fn devices(cycle: &Cycle<'_>, node: &NodeState) -> Option<Refusal> {
     }
     let why = cycle.snapshot.devices.refusal(cycle.ask, &cycle.devices, node)?;
     refuse(Plugin::DynamicResources, why, true)
+}
+
+fn features(node: &NodeState) -> Option<Refusal> {
+    if node.restarts_all {
+        return None;
+    }
+    refuse(Plugin::NodeDeclaredFeatures, "node(s) didn't match Pod's required features", false)
 }
 
 fn limits(cycle: &Cycle<'_>, node: &NodeState) -> Option<Refusal> {

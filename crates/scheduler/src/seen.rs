@@ -5,20 +5,26 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{
-    Affinity, ISCSIVolumeSource, PodCondition, PodExtendedResourceClaimStatus, PodResourceClaim,
-    PodResourceClaimStatus, PodSchedulingGate, RBDVolumeSource, ResourceRequirements, Toleration,
-    TopologySpreadConstraint,
+    Affinity, ContainerRestartRule, ISCSIVolumeSource, PodCondition,
+    PodExtendedResourceClaimStatus, PodResourceClaim, PodResourceClaimStatus, PodSchedulingGate,
+    RBDVolumeSource, ResourceRequirements, Toleration, TopologySpreadConstraint,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use serde::{Deserialize, Serialize};
 
 /// The parts of a node that are read.
-pub const NODE: [&str; 5] =
-    ["metadata.labels", "spec.taints", "spec.unschedulable", "status.allocatable", "status.images"];
+pub const NODE: [&str; 6] = [
+    "metadata.labels",
+    "spec.taints",
+    "spec.unschedulable",
+    "status.allocatable",
+    "status.declaredFeatures",
+    "status.images",
+];
 
 /// The parts of a pod that a [`Pod`] is read from.
-pub const POD: [&str; 42] = [
+pub const POD: [&str; 44] = [
     "metadata.creationTimestamp",
     "metadata.deletionTimestamp",
     "metadata.generation",
@@ -30,11 +36,13 @@ pub const POD: [&str; 42] = [
     "spec.containers.ports",
     "spec.containers.resources",
     "spec.containers.restartPolicy",
+    "spec.containers.restartPolicyRules",
     "spec.initContainers.image",
     "spec.initContainers.name",
     "spec.initContainers.ports",
     "spec.initContainers.resources",
     "spec.initContainers.restartPolicy",
+    "spec.initContainers.restartPolicyRules",
     "spec.nodeName",
     "spec.nodeSelector",
     "spec.overhead",
@@ -179,6 +187,7 @@ pub struct Container {
     pub resources: Option<ResourceRequirements>,
     pub ports: Option<Vec<ContainerPort>>,
     pub restart_policy: Option<String>,
+    pub restart_policy_rules: Option<Vec<ContainerRestartRule>>,
 }
 
 /// A port of a container, as far as the node's are concerned.

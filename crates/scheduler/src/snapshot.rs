@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use api::selector::LabelSelector;
 use client::Key;
-use client::fit::HostPort;
+use client::fit::{HostPort, RESTARTS_ALL};
 use k8s_openapi::api::core::v1::{Node, Taint};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
@@ -27,6 +27,8 @@ pub struct NodeState {
     pub node: Arc<Node>,
     /// Whether it is cordoned or has taints. Few are, and this is known without a look at the object.
     pub guarded: bool,
+    /// Whether it declares [`RESTARTS_ALL`].
+    pub restarts_all: bool,
     /// What pods may take.
     pub allocatable: Amounts,
     /// How many pods it may have.
@@ -70,6 +72,8 @@ impl NodeState {
         // A map takes 400 bytes as soon as there is anything in it.
         let more = std::mem::take(&mut self.allocatable.more).into_iter();
         self.allocatable.more = more.filter(|(name, most)| *most != 0 && name != "pods").collect();
+        let mut declared = node.status.iter().flat_map(|s| s.declared_features.iter().flatten());
+        self.restarts_all = declared.any(|feature| feature == RESTARTS_ALL);
         let spec = node.spec.as_ref();
         self.guarded = spec.is_some_and(|s| s.taints.is_some() || s.unschedulable == Some(true));
         let (name, labels) = (node.metadata.name.clone(), node.metadata.labels.clone());
@@ -273,6 +277,7 @@ impl Snapshot {
         let state = self.nodes[id].get_or_insert_with(|| NodeState {
             node: node.clone(),
             guarded: false,
+            restarts_all: false,
             allocatable: Amounts::default(),
             pods_max: 0,
             requested: Amounts::default(),

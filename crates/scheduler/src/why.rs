@@ -177,6 +177,9 @@ fn miss(ask: &Ask, node: &NodeState, refusals: &[Refusal]) -> Option<(f64, Strin
         Plugin::InterPodAffinity => (1.4, format!("change what {}", rule(reason))),
         Plugin::NodeName | Plugin::Group | Plugin::Extender => return None,
         Plugin::DynamicResources => (1.5, "have devices there that its claims ask for".into()),
+        Plugin::NodeDeclaredFeatures => {
+            (1.5, "upgrade the node, or do without RestartAllContainers".into())
+        }
         Plugin::NodeVolumeLimits => (1.2, "let pods with volumes leave".into()),
         Plugin::VolumeRestrictions => (1.2, "let the pod that has its claim leave".into()),
         Plugin::VolumeBinding | Plugin::VolumeZone => {

@@ -46,6 +46,8 @@ const LABELS: Plugins = Plugins::of(&[
     Plugin::VolumeZone,
     Plugin::DynamicResources,
 ]);
+/// Whom its status does.
+const STATUS: Plugins = Plugins::of(&[Plugin::NodeResourcesFit, Plugin::NodeDeclaredFeatures]);
 /// Whom its taints do.
 const TAINTS: Plugins =
     Plugins::of(&[Plugin::TaintToleration, Plugin::NodeUnschedulable, Plugin::PodTopologySpread]);
@@ -197,8 +199,11 @@ impl World {
             self.queue.changed(now, CAME);
             return;
         };
-        let status =
-            |n: &Node| n.status.as_ref().map(|s| (s.allocatable.clone(), s.images.clone()));
+        let status = |n: &Node| {
+            n.status
+                .as_ref()
+                .map(|s| (s.allocatable.clone(), s.images.clone(), s.declared_features.clone()))
+        };
         let Some(old) = old else {
             self.snapshot.put_node(node.clone());
             self.queue.changed(now, Plugins::ALL);
@@ -210,7 +215,7 @@ impl World {
         if labels || spec || status {
             self.snapshot.put_node(node.clone());
         }
-        for (changed, whom) in [(labels, LABELS), (spec, TAINTS), (status, FIT)] {
+        for (changed, whom) in [(labels, LABELS), (spec, TAINTS), (status, STATUS)] {
             if changed {
                 self.queue.changed(now, whom);
             }

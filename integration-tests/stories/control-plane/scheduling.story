@@ -98,3 +98,11 @@ POST pods {metadata: {name: b}, spec: {nodeSelector: {zone: b}, $takes {cpu: 1}}
 soon GET pods/b -> 200 {status: "~1 Insufficient cpu"}
 PATCH pods/a/status {status: {containerStatuses: [{name: c, resources: {requests: {cpu: 1}}}]}}
 soon GET pods/b -> 200 $placed
+
+## A pod waits for a node that declares the feature it needs
+# Since Kubernetes 1.36.
+POST pods {metadata: {name: a}, spec: {containers: [{name: c, image: i, restartPolicy: Never,
+  restartPolicyRules: [{action: RestartAllContainers, exitCodes: {operator: In, values: [1]}}]}]}}
+soon GET pods/a -> 200 {status: "~didn't match Pod's required features"}
+PATCH nodes/n2/status {status: {declaredFeatures: [RestartAllContainersOnContainerExits]}}
+soon GET pods/a -> 200 {spec: {nodeName: n2}}

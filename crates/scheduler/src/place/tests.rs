@@ -548,4 +548,14 @@ proptest! {
             }
         }
     }
+
+    #[test]
+    fn a_pod_goes_where_its_features_are_declared(declared: bool, needed: bool, init: bool) {
+        let feature = if declared { client::fit::RESTARTS_ALL } else { "Other" };
+        let mut snapshot = snapshot(&[("a", json!({"status": {"declaredFeatures": [feature]}}))]);
+        let action = if needed { "RestartAllContainers" } else { "Restart" };
+        let list = if init { "initContainers" } else { "containers" };
+        let rules = json!({"spec": {list: [{"restartPolicyRules": [{"action": action}]}]}});
+        prop_assert_eq!(run(&mut snapshot, &pod("p", "0", &rules)).is_ok(), declared || !needed);
+    }
 }
