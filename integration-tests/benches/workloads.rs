@@ -57,6 +57,10 @@ fn row(load: &str, quoted: &str, ours: &str, goal: &str) {
     println!("| {load} | {quoted} | {ours} | {goal} |");
 }
 
+fn settings(daemon: &str) -> &'static [&'static str] {
+    if daemon == "controller-manager" { &["pod_cidr=10.0.0.0/8"] } else { &[] }
+}
+
 struct Bench {
     apart: Apart,
     pids: Vec<(&'static str, u32)>,
@@ -81,9 +85,7 @@ impl Bench {
         let mut apart = Apart::prepare().unwrap();
         let mut pids = Vec::new();
         for name in CONTROL_PLANE {
-            let more: &[&str] =
-                if name == "controller-manager" { &["pod_cidr=10.0.0.0/8"] } else { &[] };
-            pids.push((name, apart.start_as(name, name, more).unwrap()));
+            pids.push((name, apart.start_as(name, name, settings(name)).unwrap()));
         }
         let clients: Vec<Client> = (0..4).map(|_| apart.client().unwrap()).collect();
         let ctx = Context::new(CancellationToken::new());
@@ -283,9 +285,13 @@ async fn bind(nodes: usize, pods: usize, played: bool) {
 
 async fn controllers() {
     thousand().await;
-    let bench = Bench::start(1000).await;
+    let mut bench = Bench::start(1000).await;
     rolled(&bench).await;
     fair(&bench).await;
+    bench.until_pods("the pods of both loads run", &bench.pods.running, 2002).await;
+    for daemon in ["controller-manager", "scheduler"] {
+        handed_over(&mut bench, daemon).await;
+    }
     drop(bench);
     idle().await;
 }
@@ -293,21 +299,56 @@ async fn controllers() {
 /// One Deployment of a thousand; nothing binds its pods.
 async fn thousand() {
     let bench = Bench::start(0).await;
-    let began = Instant::now();
-    bench.create(&deployment("big", 1000)).await;
-    bench.until_pods("pods exist", &bench.pods.there, 1000).await;
-    let up = began.elapsed();
-    let began = Instant::now();
-    let how = Delete { propagation: "Background", ..Delete::default() };
-    bench.clients[1].delete::<Deployment>("default", "big", how).await.unwrap();
-    bench.until_pods("pods are gone", &bench.pods.there, 0).await;
-    let ours = format!("{:.2} s / {:.2} s", up.as_secs_f64(), began.elapsed().as_secs_f64());
+    // The controller manager has only just been started.
+    come_and_go(&bench, "first", 1).await;
+    let (up, down) = come_and_go(&bench, "big", 1000).await;
+    let ours = format!("{:.2} s / {:.2} s", up.as_secs_f64(), down.as_secs_f64());
     row(
-        "Deployment of 1,000 until the pods exist / are gone",
+        "Deployment of 1,000 until the pods exist / are gone (after a warm-up with one pod)",
         "3.1 s / 5.0 s",
         &ours,
         "0.3 s / 0.5 s",
     );
+}
+
+/// How long it takes until the pods of a new Deployment exist, and until they are gone with it.
+async fn come_and_go(bench: &Bench, name: &str, replicas: usize) -> (Duration, Duration) {
+    let began = Instant::now();
+    bench.create(&deployment(name, replicas)).await;
+    bench.until_pods("pods exist", &bench.pods.there, replicas).await;
+    let up = began.elapsed();
+    let began = Instant::now();
+    let how = Delete { propagation: "Background", ..Delete::default() };
+    bench.clients[1].delete::<Deployment>("default", name, how).await.unwrap();
+    bench.until_pods("pods are gone", &bench.pods.there, 0).await;
+    (up, began.elapsed())
+}
+
+/// From SIGTERM to a leader until its successor has acted on something that the leader never saw.
+async fn handed_over(bench: &mut Bench, daemon: &'static str) {
+    let settings = [settings(daemon), &["leader_elect=true"][..]].concat();
+    bench.pids.retain(|(name, _)| *name != daemon);
+    bench.apart.stop(daemon).unwrap();
+    bench.apart.start_as("leader", daemon, &settings).unwrap();
+    one_more(bench).await;
+    bench.pids.push((daemon, bench.apart.start_as(daemon, daemon, &settings).unwrap()));
+    // Until the successor has started and waits for the lease.
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    let began = Instant::now();
+    bench.apart.stop("leader").unwrap();
+    one_more(bench).await;
+    let ours = format!("{:.2} s", began.elapsed().as_secs_f64());
+    let load = format!(
+        "{daemon} hands over (1,000 nodes, 2,000 pods): SIGTERM until a new Deployment's pod is bound"
+    );
+    row(&load, "not measured", &ours, "1 s");
+}
+
+/// A Deployment of one until its pod is bound, which takes both controllers and scheduler.
+async fn one_more(bench: &Bench) {
+    let pods = bench.pods.bound.load(Ordering::SeqCst) + 1;
+    bench.create(&deployment(&format!("more{pods}"), 1)).await;
+    bench.until_pods("one more pod is bound", &bench.pods.bound, pods).await;
 }
 
 /// A hundred Deployments of ten, rolled at once.
