@@ -18,6 +18,7 @@ pub mod eviction;
 pub mod garbage;
 pub mod ipam;
 pub mod job;
+pub mod migration;
 pub mod namespace;
 pub mod nodes;
 pub mod podgc;

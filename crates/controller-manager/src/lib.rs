@@ -211,8 +211,10 @@ async fn loops(
     leading: &CancellationToken,
 ) {
     use controllers::{
-        autoscaler, bootstrap, csr, disruption, garbage, namespace, podgc, quota, tokens, volumes,
+        autoscaler, bootstrap, csr, disruption, garbage, migration, namespace, podgc, quota,
+        tokens, volumes,
     };
+    let migrations: Arc<tokio::sync::Notify> = Arc::default();
     let counted: Arc<Dirty> = Arc::default();
     let (client, cache, executor) = (|| client.clone(), || cache.clone(), || executor.clone());
     let (ctx, leading) = (|| ctx.clone(), || leading.clone());
@@ -226,7 +228,8 @@ async fn loops(
         disruption::scales::run(client(), leading()),
         bootstrap::run(client(), executor(), ctx(), leading()),
         tokens::run(client(), cache(), ctx(), leading()),
-        garbage::run(client(), ctx(), counted, leading()),
+        migration::run(client(), executor(), ctx(), migrations.clone(), leading()),
+        garbage::run(client(), ctx(), counted, migrations, leading()),
         namespace::run(client(), cache(), ctx(), leading()),
     );
 }

@@ -71,6 +71,22 @@ PATCH $crd/bs.b.io/status {status: {storedVersions: [v2]}}
 PATCH $crd/bs.b.io {spec: {versions: [$v2]}}
 GET /apis/b.io/v2/bs/a -> 200 {apiVersion: b.io/v2}
 
+## A migration stores all objects in the new version, so that the old one can be dropped
+# Kubernetes needs its gate StorageVersionMigrator in place of this file.
+RUN ironclad apply -f "$(printenv CARGO_MANIFEST_DIR)/../docs/examples/storage-version-migrations.yaml"
+POST $crd {metadata: {name: ms.m.io}, spec: {group: m.io, scope: Namespaced, names: {plural: ms, kind: M}, versions: [{$v1, $any}]}}
+soon POST /apis/m.io/v1/namespaces/$ns/ms {apiVersion: m.io/v1, kind: M, metadata: {name: a}} -> 201 {metadata: {resourceVersion: "=>old"}}
+let v2 {name: v2, served: true, storage: true, $any}
+PATCH $crd/ms.m.io {spec: {versions: [$v2, {name: v1, served: true, storage: false, $any}]}} -> 200 {status: {storedVersions: [v1, v2]}}
+let svms /apis/storagemigration.k8s.io/v1beta1/storageversionmigrations
+let migration apiVersion: storagemigration.k8s.io/v1beta1, kind: StorageVersionMigration
+soon POST $svms {$migration, metadata: {name: a}, spec: {resource: {group: m.io, resource: ms}}}
+POST $svms {$migration, metadata: {name: b}, spec: {resource: {resource: nothings}}}
+soon GET $svms/a -> 200 {status: {conditions: [{type: Succeeded, status: "True"}, {type: Running, status: "False"}]}}
+PATCH /apis/m.io/v2/namespaces/$ns/ms/a {metadata: {resourceVersion: "$old"}} -> 409
+PATCH $crd/ms.m.io {spec: {versions: [$v2]}} -> 200 {status: {storedVersions: [v2]}}
+soon GET $svms/b -> 200 {status: {conditions: [{type: Failed, status: "True"}, "..."]}}
+
 ## A field that the schema has lost is gone from its objects
 POST $crd {metadata: {name: cs.c.io}, spec: {group: c.io, scope: Cluster, names: {plural: cs, kind: C}, versions: [{$v1, $any}]}}
 soon POST /apis/c.io/v1/cs {apiVersion: c.io/v1, kind: C, metadata: {name: a}, old: 1}

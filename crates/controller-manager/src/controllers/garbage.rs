@@ -338,6 +338,8 @@ struct Shared {
     outdated: Notify,
     /// Where something goes, quotas are counted again.
     counted: Arc<Dirty>,
+    /// A StorageVersionMigration has changed.
+    migrations: Arc<Notify>,
 }
 
 /// A kind that is watched.
@@ -349,7 +351,13 @@ struct Followed {
 }
 
 /// Collects until `leading` ends.
-pub async fn run(client: Client, ctx: Context, counted: Arc<Dirty>, leading: CancellationToken) {
+pub async fn run(
+    client: Client,
+    ctx: Context,
+    counted: Arc<Dirty>,
+    migrations: Arc<Notify>,
+    leading: CancellationToken,
+) {
     let shared = Arc::new(Shared {
         recorder: Recorder::start(client.clone(), "garbage-collector-controller", "", &ctx),
         client,
@@ -358,6 +366,7 @@ pub async fn run(client: Client, ctx: Context, counted: Arc<Dirty>, leading: Can
         woken: Notify::new(),
         outdated: Notify::new(),
         counted,
+        migrations,
     });
     let mut followed: BTreeMap<Kind, Followed> = BTreeMap::new();
     let (mut refresh, mut changed) = (Instant::now(), false);
@@ -639,6 +648,8 @@ impl Follower {
             drop(graph);
             if self.kind.resource == DEFINITIONS {
                 self.shared.outdated.notify_one();
+            } else if self.kind.group == super::migration::GROUP {
+                self.shared.migrations.notify_one();
             }
         }
         Ok(())
