@@ -529,4 +529,28 @@ mod tests {
         assert!(!world.waits(&pod(json!({"containers": [], "schedulerName": "other"}))));
         assert!(!world.waits(&pod(json!({"containers": [], "nodeName": "n"}))));
     }
+
+    proptest::proptest! {
+        #[test]
+        fn no_group_is_placed_below_its_minimum(nodes in 0..5_usize, pods in 1..5_usize, least in 1..5_usize) {
+            let members = (0..pods).map(|i| member(&i.to_string(), &least.to_string())).collect();
+            let room = nodes.min(pods);
+            assert_eq!(placed(&world(nodes).decide(members)), if room < least { 0 } else { room });
+        }
+
+        #[test]
+        fn pods_without_gates_are_taken_by_priority(pods: Vec<(i8, bool)>) {
+            let mut world = world(0);
+            for (i, (priority, gated)) in pods.iter().enumerate() {
+                let gates = if *gated { json!([{"name": "g"}]) } else { json!([]) };
+                let pod: Pod = serde_json::from_value(json!({"spec": {"priority": priority, "schedulingGates": gates}})).unwrap();
+                world.pod_changed(&Key::new("ns", i.to_string()), None, Some(&Arc::new(pod)), Duration::ZERO);
+            }
+            let taken = world.queue.take(Duration::from_secs(1), pods.len());
+            let taken: Vec<_> = taken.iter().rev().map(|key| pods[key.name.parse::<usize>().unwrap()]).collect();
+            let mut open: Vec<_> = pods.iter().copied().filter(|(_, gated)| !*gated).collect();
+            open.sort_unstable();
+            assert_eq!(taken, open);
+        }
+    }
 }

@@ -458,6 +458,13 @@ fn allowed(nodes: &[Value], placed: &[(Value, usize)], pod: &Value, at: usize) -
     node_fits && untainted && anti_own && anti_others && affinity && spread
 }
 
+/// What a plugin gives the first two nodes.
+fn scored(snapshot: &Snapshot, ask: &Ask, plugin: &str) -> [i64; 2] {
+    let at = SCORERS.iter().position(|scorer| scorer.name == plugin).unwrap();
+    let scores = score(ask, snapshot, &[0, 1]);
+    [scores[0].by[at], scores[1].by[at]]
+}
+
 proptest! {
     /// A pod gets a node that the slow checker allows, and none only where it allows none.
     #[test]
@@ -557,5 +564,70 @@ proptest! {
         let list = if init { "initContainers" } else { "containers" };
         let rules = json!({"spec": {list: [{"restartPolicyRules": [{"action": action}]}]}});
         prop_assert_eq!(run(&mut snapshot, &pod("p", "0", &rules)).is_ok(), declared || !needed);
+    }
+
+    /// Two nodes have so many soft taints, points of preference, pods of an app and 100 MB of an image.
+    #[test]
+    fn each_score_ranks_nodes_by_what_it_counts(a in 1..6_usize, b in 1..6_usize) {
+        let (mut snapshot, mut liked) = (Snapshot::default(), Vec::new());
+        for (name, count) in [("a", a), ("b", b)] {
+            let taints = vec![json!({"key": "k", "effect": "PreferNoSchedule"}); count];
+            let image = json!({"names": [format!("{name}:1")], "sizeBytes": count * 100_000_000});
+            let mut more = zone(name);
+            merge(&mut more, &json!({"spec": {"taints": taints}, "status": {"images": [image]}}));
+            snapshot.put_node(node(name, &more));
+            liked.push(json!({"weight": count, "preference": {"matchExpressions": [{"key": "z", "operator": "In", "values": [name]}]}}));
+            for i in 0..count {
+                there(&mut snapshot, &pod(&format!("{name}{i}"), "200m", &labelled(json!({}), "x")), name);
+            }
+        }
+        let (soft, app) = ("preferredDuringSchedulingIgnoredDuringExecution", json!({"matchLabels": {"app": "x"}}));
+        let near = json!([{"weight": 1, "podAffinityTerm": {"labelSelector": app, "topologyKey": "z"}}]);
+        let spread = json!([{"maxSkew": 1, "topologyKey": "z", "whenUnsatisfiable": "ScheduleAnyway", "labelSelector": app}]);
+        let ask = snapshot.ask(&pod("p", "0", &json!({"spec": {"containers": [{"image": "a:1"}, {"image": "b:1"}],
+            "affinity": {"nodeAffinity": {soft: liked}, "podAffinity": {soft: near}}, "topologySpreadConstraints": spread}})));
+        let likes = ["NodeAffinity", "InterPodAffinity", "ImageLocality"].map(|plugin| (plugin, a.cmp(&b)));
+        let shuns = ["TaintToleration", "PodTopologySpread", "NodeResourcesFit"].map(|plugin| (plugin, b.cmp(&a)));
+        for (plugin, order) in likes.into_iter().chain(shuns) {
+            let [first, second] = scored(&snapshot, &ask, plugin);
+            prop_assert_eq!(first.cmp(&second), order, "{}", plugin);
+        }
+    }
+
+    #[test]
+    fn each_strategy_scores_the_share_that_is_taken(percent in 1..100_i64) {
+        use crate::profile::Strategy::{LeastAllocated, MostAllocated, RequestedToCapacityRatio};
+        let mut snapshot = snapshot(&[("a", json!({})), ("b", json!({}))]);
+        let mut ask = snapshot.ask(&pod("p", &format!("{}m", percent * 20), &json!({})));
+        let line = RequestedToCapacityRatio(vec![(0, 0), (50, 100)]);
+        for (strategy, wanted) in [(LeastAllocated, 100 - percent), (MostAllocated, percent), (line, percent.min(50) * 2)] {
+            let fit = &mut Arc::make_mut(&mut ask.profile).fit;
+            fit.strategy = strategy;
+            fit.resources = vec![("cpu".into(), 1)];
+            prop_assert_eq!(scored(&snapshot, &ask, "NodeResourcesFit"), [wanted; 2]);
+        }
+    }
+
+    #[test]
+    fn a_pod_that_takes_cpu_balances_the_node_whose_memory_is_taken(cpu in 200..2000_i32, memory in 500..4000_i32) {
+        let mut snapshot = snapshot(&[("a", json!({})), ("b", json!({}))]);
+        there(&mut snapshot, &pod("m", "0", &json!({"spec": {"overhead": {"memory": format!("{memory}Mi")}}})), "b");
+        let ask = snapshot.ask(&pod("p", &format!("{cpu}m"), &json!({})));
+        let [empty, uneven] = scored(&snapshot, &ask, "NodeResourcesBalancedAllocation");
+        prop_assert!(empty < uneven);
+    }
+
+    #[test]
+    fn no_victim_could_have_stayed(sizes in prop::array::uniform5(300..400_i32), wanted in 501..2000_i32) {
+        let mut snapshot = snapshot(&[("a", json!({}))]);
+        for (i, size) in sizes.iter().enumerate() {
+            there(&mut snapshot, &pod(&i.to_string(), &format!("{size}m"), &json!({})), "a");
+        }
+        let ask = snapshot.ask(&pod("p", &format!("{wanted}m"), &json!({"spec": {"priority": 1}})));
+        let Placement::Nowhere(nowhere) = place(&ask, &snapshot, 0).0 else { panic!("it was placed") };
+        let victims = nowhere.preemptions[0].victims.iter();
+        let freed: Vec<i32> = victims.map(|victim| sizes[victim.key.name.parse::<usize>().unwrap()]).collect();
+        let spare = 2000 - sizes.iter().sum::<i32>() + freed.iter().sum::<i32>() - wanted;
+        prop_assert!(freed.iter().all(|size| (0..*size).contains(&spare)));
     }
 }
