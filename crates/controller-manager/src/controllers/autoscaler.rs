@@ -472,4 +472,13 @@ mod tests {
         assert_eq!(bounded(&spec, 9), Some(5));
         assert_eq!((bounded(&spec, 3), bounded(&spec, 0)), (None, None));
     }
+
+    #[test]
+    fn each_direction_has_a_tolerance_of_its_own() {
+        let behavior = serde_json::json!({"scaleUp": {"tolerance": "500m"}});
+        let behavior = serde_json::from_value(behavior).unwrap();
+        let tolerance = tolerance(&HorizontalPodAutoscalerSpec { behavior, ..Default::default() });
+        let asked = [80, 95, 140, 160].map(|value| replicas::by_share(value, 1, 100, tolerance).0);
+        assert_eq!(asked, [80, 100, 100, 160]);
+    }
 }

@@ -64,7 +64,7 @@ pub struct RootCas;
 
 impl Controller for RootCas {
     const NAME: &'static str = "root-ca-certificate-publisher";
-    type Seen = (Key, Option<Arc<ConfigMap>>);
+    type Seen = (Key, Option<Arc<ConfigMap>>, &'static str);
     const WAKES: &'static [Wake] = &[
         Wake::own("Namespace"),
         Wake::keys("ConfigMap", |_, changed| {
@@ -78,11 +78,10 @@ impl Controller for RootCas {
 
     fn observe(cache: &Cache, key: &Key) -> Option<Self::Seen> {
         live(cache, key)?;
-        Some((key.clone(), cache.get::<ConfigMap>(&key.name, ROOT_CA)))
+        Some((key.clone(), cache.get::<ConfigMap>(&key.name, ROOT_CA), CERTIFICATE.get()?.as_str()))
     }
 
-    fn reconcile((key, present): &Self::Seen, _: Timestamp) -> Plan {
-        let Some(certificate) = CERTIFICATE.get() else { return Plan::new() };
+    fn reconcile((key, present, certificate): &Self::Seen, _: Timestamp) -> Plan {
         let data = json!({"ca.crt": certificate});
         match present {
             Some(map) if json!(map.data) == data => Plan::new(),
@@ -91,9 +90,36 @@ impl Controller for RootCas {
                 let mut map = ConfigMap::default();
                 map.metadata.name = Some(ROOT_CA.into());
                 map.metadata.namespace = Some(key.name.clone());
-                map.data = Some([("ca.crt".to_owned(), certificate.clone())].into());
+                map.data = Some([("ca.crt".to_owned(), (*certificate).to_owned())].into());
                 Plan::new().push(Action::create(&map))
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn told(plan: Plan) -> Vec<String> {
+        plan.actions.iter().map(ToString::to_string).collect()
+    }
+
+    #[test]
+    fn a_namespace_gets_its_account() {
+        let plan = ServiceAccounts::reconcile(&Key::new("", "ns"), Timestamp::UNIX_EPOCH);
+        assert_eq!(told(plan), ["create serviceaccounts ns/default"]);
+    }
+
+    #[test]
+    fn the_authority_is_published_and_mended() {
+        let plan = |held: Option<&str>| {
+            let map = held.map(|ca| json!({"metadata": {"namespace": "ns", "name": ROOT_CA}, "data": {"ca.crt": ca}}));
+            let map = map.map(|map| Arc::new(serde_json::from_value::<ConfigMap>(map).unwrap()));
+            told(RootCas::reconcile(&(Key::new("", "ns"), map, "ours"), Timestamp::UNIX_EPOCH))
+        };
+        assert_eq!(plan(None), ["create configmaps ns/kube-root-ca.crt"]);
+        assert_eq!(plan(Some("other")), ["patch configmaps ns/kube-root-ca.crt"]);
+        assert!(plan(Some("ours")).is_empty());
     }
 }
