@@ -13,7 +13,7 @@ use integration_tests::members::soon;
 use integration_tests::neighbour::Neighbour;
 use integration_tests::{Cluster, Seen, machine, name, program};
 use k8s_openapi::api::apps::v1::DaemonSet;
-use k8s_openapi::api::core::v1::{ConfigMap, Node, Pod, Service, ServiceAccount};
+use k8s_openapi::api::core::v1::{ConfigMap, Node, Pod, Secret, Service, ServiceAccount};
 use k8s_openapi::api::rbac::v1::ClusterRoleBinding;
 use libtest_mimic::Trial;
 use serde_json::{Value, json};
@@ -191,6 +191,7 @@ async fn survives() -> anyhow::Result<()> {
     let second = Joined::skewed("n2", second?, &words, 60)?;
     let third = Joined::skewed("n3", third?, &words, -60)?;
     store_is_for_members(&dir)?;
+    secrets_tell_nothing(&cluster.client()?, &words).await?;
     skewed(&cluster.seen().await?).await?;
     let members = std::env::var("MEMBERS").map_or(Ok(3), |text| text.parse::<usize>())?;
     let more = (4..=members).map(|n| Joined::new(&format!("n{n}"), plugged(n + 1)?, &words));
@@ -263,6 +264,19 @@ fn store_is_for_members(dir: &str) -> anyhow::Result<()> {
     };
     ask("store/member", 2379)?;
     ensure!(ask("admin", 2379).is_err() && ask("admin", 2380).is_err(), "the store is open");
+    Ok(())
+}
+
+/// Who reads all Secrets learns nothing by which to join as the `command` does.
+async fn secrets_tell_nothing(client: &client::Client, command: &str) -> anyhow::Result<()> {
+    let token =
+        command.split(' ').skip_while(|word| *word != "--token").nth(1).context("no token")?;
+    let (secrets, _) = client.list::<Secret>(&client::transport::Scope::default()).await?;
+    for (name, bytes) in secrets.iter().flat_map(|secret| secret.data.iter().flatten()) {
+        let text = String::from_utf8_lossy(&bytes.0);
+        let mut hidden = token.split('.').skip(2).chain(["PRIVATE KEY"]);
+        ensure!(!hidden.any(|part| text.contains(part)), "{name} tells");
+    }
     Ok(())
 }
 

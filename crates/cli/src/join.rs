@@ -120,6 +120,7 @@ pub(crate) fn enroll(args: &Invitation, layout: &Layout) -> anyhow::Result<()> {
     if layout.kubeconfig().exists() {
         bail!("a cluster of its own is in {}: give another --data-dir", layout.dir().display());
     }
+    let (token, key) = crate::token::split(token);
     let (host, port) = server(given)?;
     let ca = auth::pin::authority(&host, port, hash)
         .with_context(|| format!("{host}:{port} is not the cluster that the fingerprint is of"))?;
@@ -154,7 +155,7 @@ pub(crate) fn enroll(args: &Invitation, layout: &Layout) -> anyhow::Result<()> {
         if !args.control_plane {
             return Member::enroll(layout, place, &ca, channel, &ctx).await;
         }
-        let keys = shared_keys(&client, token).await?;
+        let keys = shared_keys(&client, token, key).await?;
         keys.write(layout, &ca)?;
         let own = own_address(&host, port)?;
         place.initial_cluster = Some(members::announce(layout, own, &host, &ctx).await?);
@@ -165,13 +166,14 @@ pub(crate) fn enroll(args: &Invitation, layout: &Layout) -> anyhow::Result<()> {
 }
 
 /// The keys that all machines of a control plane share.
-async fn shared_keys(client: &Client, token: &str) -> anyhow::Result<Keys> {
+async fn shared_keys(client: &Client, token: &str, key: Option<&str>) -> anyhow::Result<Keys> {
     let id = token.split('.').next().unwrap_or_default();
     let name = format!("{KEYS_PREFIX}{id}");
-    let secret = client.get::<Secret>(KEYS_NAMESPACE, &name).await.context(
+    let key = key.context(
         "this token is for nodes only: `ironclad token create --control-plane` makes one for this",
     )?;
-    Keys::read(&secret)
+    let secret = client.get::<Secret>(KEYS_NAMESPACE, &name).await;
+    Keys::unseal(&secret.context("ask for the cluster's keys")?, key)
 }
 
 /// Runs the node until shutdown, from the start whenever its certificates were renewed.

@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
-use auth::bootstrap::{SECRET_PREFIX, SECRET_TYPE};
+use auth::bootstrap::{SECRET_PREFIX, SECRET_TYPE, seal, unseal};
 use auth::cluster::write_file;
 use client::Client;
 use client::transport::{Delete, Scope};
+use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use k8s_openapi::api::rbac::v1::{Role, RoleBinding};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::cluster::{INFO, INFO_NAMESPACE};
 use crate::kubeconfig;
@@ -19,6 +20,8 @@ use crate::target::{Session, Target, block};
 
 const NAMESPACE: &str = "kube-system";
 const ALPHABET: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
+/// Characters, of five bits each, of the key that seals the cluster's keys.
+const KEY_LENGTH: usize = 32;
 
 /// The `token` commands.
 #[derive(Debug, clap::Subcommand)]
@@ -59,7 +62,7 @@ pub(crate) struct List {
 pub(crate) struct Remove {
     #[command(flatten)]
     target: Target,
-    /// The token, or the part before its dot
+    /// The token, or the part before its first dot
     #[arg(required = true, value_name = "TOKEN")]
     tokens: Vec<String>,
 }
@@ -106,12 +109,16 @@ async fn create(args: &Create) -> anyhow::Result<()> {
         "type": SECRET_TYPE, "stringData": data,
     }))?;
     let token = client.create(&object).await?;
+    let mut printed = format!("{id}.{secret}");
     if args.control_plane {
+        let key = random::<KEY_LENGTH>();
         let layout = Layout::new(args.target.data_dir.as_deref());
-        share(&client, &token, &id, &Keys::open(&layout)?).await.context("share the keys")?;
+        let sealed = Keys::open(&layout)?.seal(&key)?;
+        share(&client, &token, &id, sealed).await.context("share the keys")?;
+        printed = format!("{printed}.{key}");
     }
     if args.quiet {
-        crate::say!("{id}.{secret}");
+        crate::say!("{printed}");
         return Ok(());
     }
     let info = client.get::<ConfigMap>(INFO_NAMESPACE, INFO).await;
@@ -120,8 +127,17 @@ async fn create(args: &Create) -> anyhow::Result<()> {
     let (server, ca) = kubeconfig::place(&kubeconfig)?;
     let hash = auth::pin::fingerprint(&ca)?;
     let more = if args.control_plane { " --control-plane" } else { "" };
-    crate::say!("ironclad join --server {server} --token {id}.{secret} --ca-hash {hash}{more}");
+    crate::say!("ironclad join --server {server} --token {printed} --ca-hash {hash}{more}");
     Ok(())
+}
+
+/// What is shown to the API server of a printed token, `ID.SECRET`, and the key that follows in one for control planes. The
+/// cluster never learns that key.
+pub(crate) fn split(printed: &str) -> (&str, Option<&str>) {
+    match printed.rsplit_once('.') {
+        Some((token, key)) if token.contains('.') => (token, Some(key)),
+        _ => (printed, None),
+    }
 }
 
 /// Where a token for control planes finds the keys; its id follows.
@@ -144,11 +160,20 @@ impl Keys {
         FILES.into_iter().map(read).collect::<anyhow::Result<_>>().map(Self)
     }
 
-    pub(crate) fn read(secret: &Secret) -> anyhow::Result<Self> {
+    /// As the data of a Secret. Many read all Secrets, such as Ingress controllers, who are not to own the cluster.
+    fn seal(&self, key: &str) -> anyhow::Result<Value> {
+        let mut data = json!({});
+        for (file, text) in &self.0 {
+            data[file.replace('/', "-")] = json!(ByteString(seal(text, key)?));
+        }
+        Ok(data)
+    }
+
+    pub(crate) fn unseal(secret: &Secret, key: &str) -> anyhow::Result<Self> {
         let data = secret.data.clone().unwrap_or_default();
         let read = |file: &'static str| {
             let bytes = data.get(&file.replace('/', "-")).with_context(|| format!("no {file}"))?;
-            Ok((file, String::from_utf8(bytes.0.clone())?))
+            Ok((file, unseal(&bytes.0, key).context("open the cluster's keys with the token")?))
         };
         FILES.into_iter().map(read).collect::<anyhow::Result<_>>().map(Self)
     }
@@ -166,15 +191,13 @@ impl Keys {
 }
 
 /// Lets the user of one token read the keys, for as long as there is the token.
-async fn share(client: &Client, token: &Secret, id: &str, keys: &Keys) -> anyhow::Result<()> {
+async fn share(client: &Client, token: &Secret, id: &str, sealed: Value) -> anyhow::Result<()> {
     let name = format!("{KEYS_PREFIX}{id}");
     let owner = json!([{
         "apiVersion": "v1", "kind": "Secret", "name": token.metadata.name, "uid": token.metadata.uid,
     }]);
     let metadata = json!({"namespace": NAMESPACE, "name": name, "ownerReferences": owner});
-    let data: serde_json::Map<_, _> =
-        keys.0.iter().map(|(file, text)| (file.replace('/', "-"), json!(text))).collect();
-    let secret: Secret = serde_json::from_value(json!({"metadata": metadata, "stringData": data}))?;
+    let secret: Secret = serde_json::from_value(json!({"metadata": metadata, "data": sealed}))?;
     let rules = json!([{"apiGroups": [""], "resources": ["secrets"], "resourceNames": [name], "verbs": ["get"]}]);
     let role: Role = serde_json::from_value(json!({"metadata": metadata, "rules": rules}))?;
     let group = "rbac.authorization.k8s.io";
