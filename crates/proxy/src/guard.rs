@@ -3,6 +3,7 @@
 //! Pods and namespaces are followed from the first policy on: a cluster without any pays nothing.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
+use std::sync::Arc;
 use std::time::Duration;
 
 use client::{Cache, Client, Select};
@@ -16,8 +17,10 @@ use crate::mode::Mode;
 use crate::model::Cidr;
 use crate::network::ranges;
 use crate::nft::{self, Family};
-use crate::policy::{Policies, diff};
+use crate::policy::{Policies, diff, labels_on, required_label};
 
+/// The index of policies by [`required_label`].
+const LABEL: &str = "label";
 const RETRY_FIRST: Duration = Duration::from_millis(100);
 const RETRY_MOST: Duration = Duration::from_secs(30);
 /// Changes that come within this time are written together.
@@ -76,7 +79,7 @@ pub(crate) async fn run(client: Client, place: Place, ctx: Context) -> anyhow::R
     }
     let own = Select::<Node>::all().fields(&format!("metadata.name={name}")).project(&["spec"]);
     let cache = Cache::builder(client)
-        .kind::<NetworkPolicy>(Select::all())
+        .kind::<NetworkPolicy>(Select::all().index(LABEL, required_label))
         .kind::<Pod>(Select::all().project(&POD))
         .kind::<Namespace>(Select::all().project(&["metadata"]))
         .kind::<Node>(own)
@@ -132,7 +135,8 @@ async fn hold<A: Family>(
     written: &mut Option<Written<A>>,
     ctx: &Context,
 ) -> anyhow::Result<()> {
-    let policies = Policies::new(&cache.list(), &cache.list(), &cache.list(), node);
+    let pods = cache.list::<Pod>();
+    let policies = Policies::new(&candidates(cache, node, &pods), &pods, &cache.list(), node);
     let own = cache.get::<Node>("", node).and_then(|node| {
         let mut own = ranges(&node).into_iter();
         own.find_map(|(base, prefix)| A::of(base).map(|base| Cidr { base, prefix }))
@@ -140,6 +144,15 @@ async fn hold<A: Family>(
     let (old, new) = (written.take(), Written { policies, own });
     *written = Some(ctx.tasks.blocking(move || write(old, new, mode)).await??);
     Ok(())
+}
+
+/// The policies that may select a pod of this node, without a look at the others.
+fn candidates(cache: &Cache, node: &str, pods: &[Arc<Pod>]) -> Vec<Arc<NetworkPolicy>> {
+    let revision = cache.revision::<NetworkPolicy>();
+    let labels = labels_on(node, pods);
+    let found = labels.iter().flat_map(|label| cache.find::<NetworkPolicy>(LABEL, label)).collect();
+    // One that changed between two looks may have been missed by both, which would leave its pods open.
+    if cache.revision::<NetworkPolicy>() == revision { found } else { cache.list() }
 }
 
 /// Brings the kernel from `old` to `new`. Where the past is not known, the whole table is replaced at once.

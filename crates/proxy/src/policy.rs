@@ -129,6 +129,32 @@ fn applies(policy: &NetworkPolicy, way: Way) -> bool {
     }
 }
 
+/// Index function: a policy's namespace and a label that all its pods have, if it names one.
+pub(crate) fn required_label(policy: &NetworkPolicy) -> Vec<String> {
+    let selector = policy.spec.as_ref().and_then(|spec| spec.pod_selector.as_ref());
+    let label = selector.and_then(|selector| selector.match_labels.as_ref()?.iter().next());
+    vec![filed(&policy.metadata, label)]
+}
+
+/// The values of [`required_label`] under which are all policies that select a pod of `node`.
+pub(crate) fn labels_on(node: &str, pods: &[Arc<Pod>]) -> BTreeSet<String> {
+    let mut all = BTreeSet::new();
+    for pod in pods.iter().filter(|pod| is_on(pod, node)) {
+        let labels = pod.metadata.labels.iter().flatten().map(Some).chain([None]);
+        all.extend(labels.map(|label| filed(&pod.metadata, label)));
+    }
+    all
+}
+
+fn filed(object: &meta::ObjectMeta, label: Option<(&String, &String)>) -> String {
+    let namespace = object.namespace.as_deref().unwrap_or_default();
+    label.map_or_else(|| namespace.to_owned(), |(key, value)| format!("{namespace}/{key}={value}"))
+}
+
+fn is_on(pod: &Pod, node: &str) -> bool {
+    pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref()) == Some(node)
+}
+
 impl<A: Address> Policies<A> {
     /// What `policies` ask of the node called `node`, with all pods and namespaces there are.
     #[must_use]
@@ -148,10 +174,7 @@ impl<A: Address> Policies<A> {
             })
             .collect();
         let mut made = Self::default();
-        let local = |pod: &&Seen<'_, A>| {
-            pod.pod.spec.as_ref().and_then(|s| s.node_name.as_deref()) == Some(node)
-        };
-        for pod in pods.iter().filter(local) {
+        for pod in pods.iter().filter(|seen| is_on(seen.pod, node)) {
             made.known.insert(pod.address);
             for way in [Way::In, Way::Out] {
                 let mine = chosen.iter().filter(|(policy, selector)| {
@@ -531,5 +554,25 @@ mod tests {
         assert_eq!(diff(&whole, &whole), []);
         let undone = diff(&whole, &Policies::default());
         assert_eq!(undone.last(), Some(&Op::RemoveSet(set.clone())));
+    }
+
+    #[test]
+    fn policies_for_other_pods_are_not_looked_at() {
+        let metadata = json!({"namespace": "x", "labels": {"a": "1", "b": "2"}});
+        let pod = json!({"metadata": metadata, "spec": {"nodeName": "n", "containers": []}});
+        let pods = [Arc::new(serde_json::from_value::<Pod>(pod).unwrap())];
+        for (namespace, selector, found) in [
+            ("x", json!({}), true),
+            ("x", json!({"matchLabels": {"b": "2"}}), true),
+            ("x", json!({"matchExpressions": [{"key": "a", "operator": "Exists"}]}), true),
+            ("x", json!({"matchLabels": {"a": "2"}}), false),
+            ("y", json!({}), false),
+        ] {
+            let policy =
+                json!({"metadata": {"namespace": namespace}, "spec": {"podSelector": selector}});
+            let under = required_label(&serde_json::from_value(policy).unwrap());
+            assert_eq!(labels_on("n", &pods).contains(&under[0]), found, "{under:?}");
+        }
+        assert!(labels_on("other", &pods).is_empty());
     }
 }
