@@ -47,9 +47,10 @@ const TAKEOVER_MAX: Duration = Duration::from_secs(2);
 type Case = (&'static str, fn(Mode));
 
 /// What every mode does.
-const CASES: [Case; 9] = [
+const CASES: [Case; 10] = [
     ("Services reach their pods, and refuse without", reach),
     ("traffic that is to stay on a node is that of outsiders", local::insiders),
+    ("pods keep their addresses towards nodes on the link", neighbours),
     ("a client keeps its pod", affinity),
     ("a UDP client follows its Service", datagrams),
     ("connections survive what happens to other pods and to their own", connections),
@@ -197,6 +198,18 @@ fn table_handle() -> String {
 
 fn both_answer(answers: &[(u8, Ipv4Addr)]) -> bool {
     answers.iter().any(|a| a.0 == 5) && answers.iter().any(|a| a.0 == 6)
+}
+
+fn neighbours(mode: Mode) {
+    let (pod, other) = (Space::new([10, 244, 0, 5].into()), Space::new(CLIENT));
+    other.serve();
+    let mut served = Served::new(mode);
+    served.set(Model::default());
+    for (nodes, kept) in [(vec![IpAddr::V4(CLIENT)], true), (Vec::new(), false)] {
+        served.runtime.block_on(served.force.set_neighbours(&nodes)).unwrap();
+        let (_, seen) = pod.run(|| ask(CLIENT, 8080)).unwrap();
+        assert_eq!(seen == pod.address, kept, "{}", rules());
+    }
 }
 
 fn reach(mode: Mode) {

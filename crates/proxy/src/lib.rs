@@ -8,6 +8,7 @@
 //! `health` tells outer balancers whether there are pods here, `announce` the network where our own balancers' addresses are.
 
 use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -56,7 +57,8 @@ const RETRY_MOST: Duration = Duration::from_secs(30);
 /// The label of nodes that take no part in balancing.
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 /// What is looked at in a node.
-const NODE: [&str; 3] = ["metadata.name", "metadata.labels", "status.addresses"];
+const NODE: [&str; 5] =
+    ["metadata.name", "metadata.labels", "spec.podCIDR", "spec.podCIDRs", "status.addresses"];
 /// How often what has to wait is looked at.
 const PENDING: Duration = Duration::from_secs(5);
 /// Changes that come within this time after another are written together.
@@ -94,7 +96,7 @@ async fn forward(config: &Config, channel: Channel, ctx: Context) -> anyhow::Res
     let (mut fronts, mut fronts_six, mut last_zone) = (Fronts::default(), Fronts::default(), None);
     let (moved, mut has_moved) = watch::channel(());
     changes::follow(&cache, &moved, changes::same_node);
-    let mut nodes = (addresses(&cache), addresses(&cache));
+    let mut nodes = Nodes::new(&cache, config)?;
     // Whether all fronts are served as they should be.
     let mut written = false;
     while !ctx.shutdown.is_cancelled() {
@@ -116,30 +118,23 @@ async fn forward(config: &Config, channel: Channel, ctx: Context) -> anyhow::Res
         checks.set(&fronts_six.checks().into_iter().chain(fronts.checks()).collect());
         let other_nodes = has_moved.borrow_and_update().has_changed();
         if other_nodes {
-            nodes = (addresses(&cache), addresses(&cache));
+            nodes = Nodes::new(&cache, config)?;
         }
         announce(&cache, &config.node_name, &fronts, &balancers);
         announce(&cache, &config.node_name, &fronts_six, &balancers_six);
         let (mut wait, rested) = (None, tokio::time::sleep(GATHER));
         let changed = four.0 != four.1 || six.0 != six.1 || other_nodes;
         if !written || changed || force.pending() || force_six.pending() {
-            let mut result = force.set(written.then_some(four), &fronts, &nodes.0).await;
-            if result.is_ok() {
-                result = force_six.set(written.then_some(six), &fronts_six, &nodes.1).await;
-            }
+            let both = async {
+                force.set(written.then_some(four), &fronts, &nodes.four).await?;
+                force_six.set(written.then_some(six), &fronts_six, &nodes.six).await?;
+                force.set_neighbours(&nodes.near).await?;
+                force_six.set_neighbours(&nodes.near).await
+            };
+            let result = both.await;
             written = result.is_ok();
-            match result {
-                Ok(()) => {
-                    ctx.health.started();
-                    backoff.reset();
-                    wait = (force.pending() || force_six.pending()).then_some(PENDING);
-                }
-                Err(error) => {
-                    let error = format!("{error:#}");
-                    tracing::error!(error, "Services not served as they should be, trying again");
-                    wait = Some(backoff.delay());
-                }
-            }
+            let pending = force.pending() || force_six.pending();
+            wait = retry_after(result, &mut backoff, &ctx).or(pending.then_some(PENDING));
         }
         tokio::select! {
             () = ctx.shutdown.cancelled() => {}
@@ -149,6 +144,38 @@ async fn forward(config: &Config, channel: Channel, ctx: Context) -> anyhow::Res
         }
     }
     Ok(())
+}
+
+/// Reports how writing went, and says when to try again if it failed.
+fn retry_after(
+    result: anyhow::Result<()>,
+    backoff: &mut Backoff,
+    ctx: &Context,
+) -> Option<Duration> {
+    let Err(error) = result else {
+        ctx.health.started();
+        backoff.reset();
+        return None;
+    };
+    let error = format!("{error:#}");
+    tracing::error!(error, "Services not served as they should be, trying again");
+    Some(backoff.delay())
+}
+
+/// The addresses of the cluster's nodes.
+struct Nodes {
+    four: BTreeSet<Ipv4Addr>,
+    six: BTreeSet<Ipv6Addr>,
+    /// Those towards which pods keep their own; none where the routes are another plugin's.
+    near: Vec<IpAddr>,
+}
+
+impl Nodes {
+    fn new(cache: &Cache, config: &Config) -> anyhow::Result<Self> {
+        let own = if config.pod_routes { config.node_ips()? } else { Vec::new() };
+        let ways = network::Ways::new(&cache.list(), &config.node_name, &network::links_of(&own)?);
+        Ok(Self { four: addresses(cache), six: addresses(cache), near: ways.neighbours() })
+    }
 }
 
 /// Follows what the node has to serve.

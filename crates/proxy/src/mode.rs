@@ -33,6 +33,8 @@ pub struct Force<A = Ipv4Addr> {
     with: With<A>,
     /// The range of the cluster's pods; none if it does not have this family.
     pods: Option<Cidr<A>>,
+    /// What the kernel has been told by [`Force::set_neighbours`].
+    neighbours: BTreeSet<A>,
     node: Handle,
     ctx: Context,
 }
@@ -60,8 +62,15 @@ impl<A: Family> Force<A> {
     async fn new(config: &Config, node: Handle, ctx: &Context) -> anyhow::Result<Self> {
         let [pods, services] =
             [&config.pod_cidr, &config.service_cidr].map(|all| all.split(',').find_map(range::<A>));
+        let neighbours = BTreeSet::new();
         let Some(services) = services else {
-            return Ok(Self { with: With::Nftables, pods: None, node, ctx: ctx.clone() });
+            return Ok(Self {
+                with: With::Nftables,
+                pods: None,
+                neighbours,
+                node,
+                ctx: ctx.clone(),
+            });
         };
         let source = first::<A>(&config.node_ips()?);
         if services.base.into().is_ipv6() {
@@ -77,7 +86,7 @@ impl<A: Family> Force<A> {
             Mode::Ipvs => With::Ipvs(Ipvs::new(&config.ipvs_scheduler, ctx).await?),
             Mode::Userspace => With::Userspace(Relay::new(services, source, ctx).await?),
         };
-        Ok(Self { with, pods, node, ctx: ctx.clone() })
+        Ok(Self { with, pods, neighbours, node, ctx: ctx.clone() })
     }
 
     /// Serves `fronts`. `change` is how they differ from what was served before; where that is not known, as after a start or a
@@ -94,7 +103,10 @@ impl<A: Family> Force<A> {
         let Some(pods) = self.pods else { return Ok(()) };
         let (old, new) = match change {
             Some((old, new)) => (Some(old), new),
-            None => (None, fronts.all()),
+            None => {
+                self.neighbours.clear();
+                (None, fronts.all())
+            }
         };
         let ctx = self.ctx.clone();
         let write = async |old: Option<Model<A>>, new: Model<A>, balance: bool| {
@@ -137,6 +149,21 @@ impl<A: Family> Force<A> {
             }
         }
         Ok(())
+    }
+
+    /// Lets pods keep their addresses towards these of other nodes. To be called after each [`Force::set`], which may forget them.
+    ///
+    /// # Errors
+    /// When the kernel refuses.
+    pub async fn set_neighbours(&mut self, nodes: &[IpAddr]) -> anyhow::Result<()> {
+        let new: BTreeSet<A> = nodes.iter().copied().filter_map(A::of).collect();
+        if self.pods.is_none() || new == self.neighbours {
+            return Ok(());
+        }
+        let old = std::mem::replace(&mut self.neighbours, new.clone());
+        let written = self.ctx.tasks.blocking(move || nft::neighbours(&old, &new)).await?;
+        // Copying does without packet rules, and has said so.
+        if matches!(self.with, With::Userspace(_)) { Ok(()) } else { written }
     }
 
     /// Whether something has to wait: pods for the end of their last connection, or a socket for its port. Then [`Force::set`]

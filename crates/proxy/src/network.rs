@@ -89,6 +89,15 @@ impl Ways {
         ways
     }
 
+    /// The nodes on our link. Their answers to pods come back the way that the questions went, which those through a tunnel do not.
+    pub(crate) fn neighbours(&self) -> Vec<IpAddr> {
+        let near = self.others.values().filter_map(|way| match way {
+            Way::Link(node) => Some(*node),
+            Way::Tunnel(_) => None,
+        });
+        near.collect()
+    }
+
     fn tunnels(&self) -> BTreeSet<(IpAddr, IpAddr)> {
         let ends = self.others.iter().filter_map(|(range, way)| match way {
             Way::Tunnel(node) => Some((range.0, *node)),
@@ -177,7 +186,7 @@ pub async fn run(
 }
 
 /// This machine's own addresses, each with the length of its link's range. One that the machine does not have now is left out.
-fn links_of(own: &[IpAddr]) -> anyhow::Result<Vec<Range>> {
+pub(crate) fn links_of(own: &[IpAddr]) -> anyhow::Result<Vec<Range>> {
     let ip = |address: Option<SockaddrStorage>| -> Option<IpAddr> {
         let address = address?;
         let four = address.as_sockaddr_in().map(|four| four.ip().into());
@@ -395,6 +404,8 @@ mod tests {
         let both = ["10.244.1.0/24 by 192.0.2.9", "10.244.2.0/24 tunnel 198.51.100.1"];
         assert_eq!(ways(&nodes, &["192.0.2.1/24"]), both);
         assert_eq!(Ways::new(&nodes, "a", &[]).own, [link("10.244.0.0/24")]);
+        let near = Ways::new(&nodes, "a", &[link("192.0.2.1/24")]).neighbours();
+        assert_eq!(near, [IpAddr::from([192, 0, 2, 9])]);
         // Without a link in common nobody is near.
         let far = ["10.244.1.0/24 tunnel 192.0.2.9", "10.244.2.0/24 tunnel 198.51.100.1"];
         assert_eq!(ways(&nodes, &["192.0.2.1/32"]), far);

@@ -5,7 +5,7 @@
 //! `fib`, so those are built with its C functions. Every such call gets pointers that live until it returns.
 #![allow(unsafe_code)]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{CStr, CString, c_void};
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::ptr::NonNull;
@@ -229,6 +229,10 @@ impl Set {
         Self::fixed::<A>(c"loops", 5, joined(&[A::TYPE, A::TYPE]), None)
     }
 
+    fn neighbours<A: Family>() -> Self {
+        Self::fixed::<A>(c"neighbours", 15, A::TYPE, None)
+    }
+
     fn clients<A: Family>(name: &str, timeout_s: u32, id: u32) -> anyhow::Result<Self> {
         let name = CString::new(name).context("name of a set")?;
         let flags = TIMEOUT | DYNAMIC;
@@ -422,8 +426,8 @@ pub fn rebuild<A: Family>(rules: &Ruleset<A>, pods: Cidr<A>) -> anyhow::Result<(
         .map(Set::list::<A>);
     let targets =
         (1..=DRAWN_TARGETS_MAX).map(Targets::Among).chain((0..SHARES).map(Targets::Share));
-    for set in fronts.chain(lists).chain([Set::loops::<A>()]).chain(targets.map(Set::targets::<A>))
-    {
+    let addresses = [Set::loops::<A>(), Set::neighbours::<A>()];
+    for set in fronts.chain(lists).chain(addresses).chain(targets.map(Set::targets::<A>)) {
         writer.set(&set, Part::New);
     }
     fixed::add(&mut writer.batch, &table, pods);
@@ -447,6 +451,16 @@ pub fn apply<A: Family>(ops: &[Op<A>]) -> anyhow::Result<()> {
         writer.write(op)?;
     }
     send(&writer.batch.finalize())
+}
+
+/// Changes the addresses of nodes towards which pods keep their own. After [`rebuild`] there are none.
+pub(crate) fn neighbours<A: Family>(old: &BTreeSet<A>, new: &BTreeSet<A>) -> anyhow::Result<()> {
+    let mut batch = Batch::new();
+    for (put, nodes) in [(false, old.difference(new)), (true, new.difference(old))] {
+        let elements: Vec<Element> = nodes.map(|node| (node.bytes(), Value::None)).collect();
+        change(&mut batch, &Set::neighbours::<A>(), put, &elements);
+    }
+    send(&batch.finalize())
 }
 
 impl<'a> Writer<'a> {

@@ -142,7 +142,7 @@ fn add_masquerade<A: Family>(batch: &mut Batch, table: &Table, pods: Cidr<A>) {
     let mut leaving: Vec<Expr> = Vec::new();
     leaving.extend(within(source::<A>, pods, false));
     leaving.extend(within(destination::<A>, pods, true));
-    leaving.push(masquerade());
+    leaving.extend([destination::<A>(R0), look_up_not(&Set::neighbours::<A>(), R0), masquerade()]);
     add_rule(batch, &chain, leaving);
 }
 
