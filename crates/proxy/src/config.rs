@@ -39,6 +39,8 @@ pub struct Config {
     pub host_ports: bool,
     /// Enforce NetworkPolicies; false where another network plugin does.
     pub network_policies: bool,
+    /// Ping the other nodes, and pass over the pods of one that stops answering where a Service has others.
+    pub ping_nodes: bool,
     /// Address of the cluster's DNS, which this machine then has itself; empty where no DNS runs on the node.
     pub dns_address: String,
 }
@@ -57,6 +59,7 @@ impl Default for Config {
             pod_routes: true,
             host_ports: true,
             network_policies: true,
+            ping_nodes: true,
             dns_address: String::new(),
         }
     }

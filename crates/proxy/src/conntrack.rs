@@ -1,4 +1,4 @@
-//! Forgets UDP flows that lead to pods which are gone.
+//! Forgets UDP flows that lead to pods which are gone, and connections that wait for a silent node.
 //!
 //! The kernel decides where a flow goes when it begins, and a UDP client that never stops never begins anew. What is
 //! stale is decided purely; the kernel's own list is read and shortened over netlink.
@@ -8,6 +8,7 @@ use std::net::Ipv4Addr;
 use crate::model::{Address, Front, Model, Protocol};
 use crate::netlink::{self, NETLINK_NETFILTER, attribute};
 use crate::nft::Family;
+use crate::routes::{Range, base};
 use anyhow::Context as _;
 
 /// A flow as the kernel remembers it.
@@ -70,12 +71,33 @@ pub fn forget<A: Family>(fronts: &[Front<A>], model: &Model<A>) -> anyhow::Resul
     if fronts.is_empty() {
         return Ok(0);
     }
+    remove::<A>(|attributes| {
+        flow(attributes, Protocol::Udp).filter(|flow| is_stale(flow, fronts, model))
+    })
+}
+
+/// Removes the TCP connections to `pods` that have had no answer yet, and says how many.
+pub(crate) fn forget_unanswered<A: Family>(pods: &[Range]) -> anyhow::Result<usize> {
+    const STATUS: u16 = 3;
+    const SEEN_REPLY: u32 = 2;
+    if !pods.iter().any(|range| A::of(range.0).is_some()) {
+        return Ok(0);
+    }
+    remove::<A>(|attributes| {
+        let status = u32::from_be_bytes(attribute(attributes, STATUS)?.1.try_into().ok()?);
+        let flow = flow::<A>(attributes, Protocol::Tcp)?;
+        let there = pods.iter().any(|range| base(flow.answers.0.into(), range.1) == range.0);
+        (there && status & SEEN_REPLY == 0).then_some(flow)
+    })
+}
+
+/// Removes the flows that `pick` reads out of the kernel's list.
+fn remove<A: Family>(pick: impl FnMut(&[u8]) -> Option<Flow<A>>) -> anyhow::Result<usize> {
     // What a message begins with: the family of addresses.
     let family = [A::PROTOCOL as u8, 0, 0, 0];
     let request = netlink::message(CTNETLINK | GET, netlink::DUMP, family, &[]);
-    let mut stale = netlink::list(&netlink::ask(NETLINK_NETFILTER, &request, 1)?, flow)
+    let stale = netlink::list(&netlink::ask(NETLINK_NETFILTER, &request, 1)?, pick)
         .context("read flows")?;
-    stale.retain(|flow| is_stale(flow, fronts, model));
     for flow in &stale {
         let request =
             netlink::message(CTNETLINK | DELETE, netlink::ACKNOWLEDGE, family, &flow.name);
@@ -86,8 +108,8 @@ pub fn forget<A: Family>(fronts: &[Front<A>], model: &Model<A>) -> anyhow::Resul
     Ok(stale.len())
 }
 
-/// Reads a flow; `None` for what is not UDP.
-fn flow<A: Family>(attributes: &[u8]) -> Option<Flow<A>> {
+/// Reads a flow; `None` for one of another protocol.
+fn flow<A: Family>(attributes: &[u8], protocol: Protocol) -> Option<Flow<A>> {
     const ADDRESSES: u16 = 1;
     const PORTS: u16 = 2;
     const NUMBER: u16 = 1;
@@ -99,7 +121,7 @@ fn flow<A: Family>(attributes: &[u8]) -> Option<Flow<A>> {
         let (_, number) = attribute(ports, NUMBER)?;
         let address = A::read(attribute(addresses, address)?.1)?;
         let port: [u8; 2] = attribute(ports, port)?.1.try_into().ok()?;
-        (number == [Protocol::Udp.number()]).then(|| (address, u16::from_be_bytes(port)))
+        (number == [protocol.number()]).then(|| (address, u16::from_be_bytes(port)))
     };
     let (name, original) = attribute(attributes, TUPLE_ORIGINAL)?;
     let (_, reply) = attribute(attributes, TUPLE_REPLY)?;
@@ -146,8 +168,8 @@ mod tests {
 
     #[test]
     fn damaged_messages_are_no_flows() {
-        assert_eq!(flow::<Ipv4Addr>(&[]), None);
-        assert_eq!(flow::<Ipv4Addr>(&[255, 255, 1, 0, 0]), None);
-        assert_eq!(flow::<Ipv4Addr>(&[0, 0, 0, 0]), None);
+        assert_eq!(flow::<Ipv4Addr>(&[], Protocol::Udp), None);
+        assert_eq!(flow::<Ipv4Addr>(&[255, 255, 1, 0, 0], Protocol::Udp), None);
+        assert_eq!(flow::<Ipv4Addr>(&[0, 0, 0, 0], Protocol::Udp), None);
     }
 }

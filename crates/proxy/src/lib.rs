@@ -4,7 +4,7 @@
 //! [`ruleset`] makes rules of it and the changes between them, purely; [`nft`] writes each change into the kernel in one transaction, [`conntrack`] forgets flows to
 //! pods that are gone. That is one [`mode`] of three: `relay` copies in place of it, and `ipvs` has the kernel's balancer choose pods.
 //! [`routes`] sees to it that the kernel lets packets get that far. [`network`] keeps the ways to the pods of other nodes, `guard` what NetworkPolicies ask for: [`policy`] decides that, purely.
-//! [`host_ports`] are served beside Services.
+//! [`host_ports`] are served beside Services. `silence` finds the nodes whose pods are to be passed over.
 //! `health` tells outer balancers whether there are pods here, `announce` the network where our own balancers' addresses are.
 
 use std::collections::BTreeSet;
@@ -37,6 +37,7 @@ pub mod policy;
 mod relay;
 pub mod routes;
 pub mod ruleset;
+mod silence;
 
 pub use config::Config;
 use config::Ranges;
@@ -97,20 +98,23 @@ async fn forward(config: &Config, channel: Channel, ctx: Context) -> anyhow::Res
     let (moved, mut has_moved) = watch::channel(());
     changes::follow(&cache, &moved, changes::same_node);
     let mut nodes = Nodes::new(&cache, config)?;
+    let (mut silences, mut last_silent) =
+        (silence::start(&cache, config, &ctx), Vec::<String>::new());
     // Whether all fronts are served as they should be.
     let mut written = false;
     while !ctx.shutdown.is_cancelled() {
         changes.mark_unchanged();
         let zone = label(&cache, &config.node_name, ZONE);
+        let silent = silences.borrow_and_update().clone();
         let mut keys = std::mem::take(&mut *dirty.lock());
-        if !written || zone != last_zone {
+        if !written || zone != last_zone || silent != last_silent {
             keys.extend(cache.keys("Service"));
             if config.host_ports {
                 keys.extend(cache.keys("Pod").iter().map(key_of_pod));
             }
         }
         last_zone.clone_from(&zone);
-        let place = Place { node: &config.node_name, zone: zone.as_deref() };
+        let place = Place { node: &config.node_name, zone: zone.as_deref(), silent: &silent };
         let (four, six): (Vec<_>, Vec<_>) =
             keys.iter().map(|key| asked(&cache, key, place, &own)).unzip();
         let four = fronts.update(keys.iter().cloned().zip(four));
@@ -136,9 +140,14 @@ async fn forward(config: &Config, channel: Channel, ctx: Context) -> anyhow::Res
             let pending = force.pending() || force_six.pending();
             wait = retry_after(result, &mut backoff, &ctx).or(pending.then_some(PENDING));
         }
+        if written && silent != last_silent {
+            silence::release_clients(&cache, &silent, &ctx);
+            last_silent = silent;
+        }
         tokio::select! {
             () = ctx.shutdown.cancelled() => {}
             () = tokio::time::sleep(wait.unwrap_or(Duration::MAX)) => {}
+            Ok(()) = silences.changed() => {}
             // A closed channel means that the cache is gone, and we with it.
             _ = changes.changed(), if written => rested.await,
         }

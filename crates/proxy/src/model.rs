@@ -195,6 +195,8 @@ pub struct Place<'a> {
     pub node: &'a str,
     /// Its zone, if it says one.
     pub zone: Option<&'a str>,
+    /// The other nodes that it does not hear any more.
+    pub silent: &'a [String],
 }
 
 /// A range of addresses of one family.
@@ -274,7 +276,7 @@ fn near<'a, A>(found: Vec<Reached<'a, A>>, place: Place<'_>) -> Vec<Reached<'a, 
 }
 
 /// The targets of one Service port: ready pods, or those that still serve while they end (KEP-1669); only those of this node, or
-/// those that are near.
+/// those that are near. Pods of silent nodes only where there are no others.
 fn targets<A: Address>(
     port: &ServicePort,
     slices: &[&EndpointSlice],
@@ -303,6 +305,10 @@ fn targets<A: Address>(
     let mut found = collect(ready);
     if found.is_empty() {
         found = collect(serving_while_terminating);
+    }
+    let heard = |e: &Endpoint| e.node_name.as_ref().is_none_or(|node| !place.silent.contains(node));
+    if found.iter().any(|(e, _)| heard(e)) {
+        found.retain(|(e, _)| heard(e));
     }
     if !local {
         found = near(found, place);
@@ -455,7 +461,7 @@ mod tests {
         Model::new(
             &[Arc::new(serde_json::from_value(service).unwrap())],
             &[Arc::new(serde_json::from_value(slice).unwrap())],
-            Place { node: "n1", zone: Some("z1") },
+            Place { node: "n1", zone: Some("z1"), silent: &["lost".to_owned()] },
         )
     }
 
@@ -544,7 +550,7 @@ mod tests {
             });
             let service = Arc::new(serde_json::from_value(service).unwrap());
             let slice = Arc::new(serde_json::from_value(slice).unwrap());
-            let place = Place { node, zone: None };
+            let place = Place { node, ..Place::default() };
             Model::<Ipv4Addr>::new(&[service], &[slice], place).balancers.len()
         };
         assert_eq!(balancers("n1", "Local", None), 1);
@@ -604,5 +610,13 @@ mod tests {
         ]);
         let more = json!({"externalTrafficPolicy": "Local", "healthCheckNodePort": 32000});
         assert_eq!(model(endpoints, more).checks[&32000].pods, 1);
+    }
+
+    #[test]
+    fn pods_of_silent_nodes_are_the_last_resort() {
+        let lost = json!({"addresses": ["10.0.0.1"], "nodeName": "lost"});
+        let heard = json!({"addresses": ["10.0.0.2"], "nodeName": "n2"});
+        assert_eq!(addresses(&model(json!([lost, heard]), json!({})), CLUSTER), ["10.0.0.2"]);
+        assert_eq!(addresses(&model(json!([lost]), json!({})), CLUSTER), ["10.0.0.1"]);
     }
 }

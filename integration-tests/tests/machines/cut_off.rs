@@ -1,6 +1,6 @@
 //! A worker loses its network for longer than its pods tolerate, and gets it back.
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use client::Patch;
 use integration_tests::load::{Load, expose, fetch};
 use integration_tests::members::soon;
@@ -46,6 +46,9 @@ pub(super) async fn worker() -> anyhow::Result<()> {
     let throughout = Load::start(&address);
 
     near.machine.run("nft", &["add table inet cut; add chain inet cut out { type filter hook postrouting priority 0; policy drop; }"])?;
+    // Half of them are sent to the lost pod at first, and would give up long before the control plane notices.
+    let early = futures::future::try_join_all((0..20).map(|_| fetch(&address, "/")));
+    early.await.context("a request just after the cut")?;
     seen.until("each Service leads to a pod elsewhere, and to no other", |seen| {
         let slices = seen.all::<EndpointSlice>();
         let all = slices.iter().filter_map(|slice| slice["endpoints"].as_array()).flatten();

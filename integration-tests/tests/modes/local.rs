@@ -22,7 +22,7 @@ pub(super) fn insiders(mode: Mode) {
     let (service, slice) =
         (Arc::new(from_value(service).unwrap()), Arc::new(from_value(slice).unwrap()));
     let mut served = Served::new(mode);
-    served.set(Model::new(&[service], &[slice], Place { node: "n1", zone: None }));
+    served.set(Model::new(&[service], &[slice], Place { node: "n1", ..Place::default() }));
     pod.run(|| ask(BALANCER, 80)).unwrap();
     ask(NODE, 30080).unwrap();
     assert!(outsider.run(|| ask(NODE, 30080)).is_err());
