@@ -274,7 +274,7 @@ async fn secrets_tell_nothing(client: &client::Client, command: &str) -> anyhow:
     let (secrets, _) = client.list::<Secret>(&client::transport::Scope::default()).await?;
     for (name, bytes) in secrets.iter().flat_map(|secret| secret.data.iter().flatten()) {
         let text = String::from_utf8_lossy(&bytes.0);
-        let mut hidden = token.split('.').skip(2).chain(["PRIVATE KEY"]);
+        let mut hidden = token.split('.').skip(1).chain(["PRIVATE KEY"]);
         ensure!(!hidden.any(|part| text.contains(part)), "{name} tells");
     }
     Ok(())

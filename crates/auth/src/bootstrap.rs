@@ -14,6 +14,15 @@ use jsonwebtoken::{Algorithm, EncodingKey};
 pub const SECRET_TYPE: &str = "bootstrap.kubernetes.io/token";
 /// What their names begin with; the token's id follows.
 pub const SECRET_PREFIX: &str = "bootstrap-token-";
+/// Our own key of such a Secret, in place of `token-secret`: its [`hash`]. Who has a token can be any node, and so act as any pod;
+/// who only reads Secrets should not.
+pub const SECRET_HASH: &str = "token-secret-sha256";
+
+/// What a token's secret can be known by, but not found from.
+#[must_use]
+pub fn hash(secret: &str) -> String {
+    BASE64_URL_SAFE_NO_PAD.encode(digest(&SHA256, secret.as_bytes()))
+}
 
 /// Signs `content` with a token: a JWS (RFC 7515) by HMAC-SHA256 whose payload is left out, as kubeadm checks it.
 ///

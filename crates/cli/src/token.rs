@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
-use auth::bootstrap::{SECRET_PREFIX, SECRET_TYPE, seal, unseal};
+use auth::bootstrap::{SECRET_HASH, SECRET_PREFIX, SECRET_TYPE, seal, unseal};
 use auth::cluster::write_file;
 use client::Client;
 use client::transport::{Delete, Scope};
@@ -96,10 +96,8 @@ fn random<const LENGTH: usize>() -> String {
 async fn create(args: &Create) -> anyhow::Result<()> {
     let (id, secret) = (random::<6>(), random::<16>());
     let client = Session::open(&args.target)?.client;
-    let mut data = json!({
-        "token-id": id, "token-secret": secret,
-        "usage-bootstrap-authentication": "true", "usage-bootstrap-signing": "true",
-    });
+    let mut data = json!({"token-id": id, "usage-bootstrap-authentication": "true"});
+    data[SECRET_HASH] = json!(auth::bootstrap::hash(&secret));
     if !args.ttl.is_zero() {
         let end = daemon::Clock::system().now() + jiff::SignedDuration::try_from(args.ttl)?;
         data["expiration"] = json!(end.strftime("%Y-%m-%dT%H:%M:%SZ").to_string());

@@ -4,7 +4,7 @@
 
 use api::object::Value;
 use auth::User;
-use auth::bootstrap::{SECRET_PREFIX, SECRET_TYPE};
+use auth::bootstrap::{SECRET_HASH, SECRET_PREFIX, SECRET_TYPE, hash, same};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use jiff::Timestamp;
@@ -34,7 +34,7 @@ pub(crate) fn user(token: &str, secret: &Value, now: Timestamp) -> Option<User> 
     let expiration = text("expiration")?;
     let good = secret.str_at(&["type"]) == Some(SECRET_TYPE)
         && secret.at(&["metadata", "deletionTimestamp"]).is_none_or(Value::is_null)
-        && auth::bootstrap::same(&text("token-secret")?, proof)
+        && (same(&text("token-secret")?, proof) || same(&text(SECRET_HASH)?, &hash(proof)))
         && is("token-id", id)
         && (expiration.is_empty() || expiration.parse::<Timestamp>().is_ok_and(|end| end > now))
         && is("usage-bootstrap-authentication", "true");
@@ -109,5 +109,13 @@ mod tests {
         for token in ["", "abcdef", "abcde.0123456789abcdef", "Abcdef.0123456789abcdef", "a.b.c"] {
             assert_eq!(secret_name(token), None, "{token}");
         }
+    }
+
+    #[test]
+    fn a_secret_may_have_only_the_hash() {
+        let by = |kept: &str| who(&[("token-secret", ""), (SECRET_HASH, kept)]);
+        assert!(by(&hash("0123456789abcdef")).is_some());
+        assert!(by(&hash("0123456789abcdeg")).is_none());
+        assert!(by("").is_none());
     }
 }
