@@ -190,7 +190,6 @@ fn image() -> anyhow::Result<()> {
 
 /// Store and API server, with the settings and the environment of an image, are a control plane that others can join.
 fn open_to_others(root: &str) -> anyhow::Result<()> {
-    machine::uplink(ADDRESS, "192.0.2.1")?;
     let (etc, data) = (format!("{root}/etc/ironclad"), format!("{root}/var/lib/ironclad"));
     let moved = |file: &str| {
         let text = std::fs::read_to_string(format!("{etc}/{file}"))?;
@@ -204,6 +203,11 @@ fn open_to_others(root: &str) -> anyhow::Result<()> {
         command.envs(environment.lines().filter_map(|line| line.split_once('=')));
         running.push(command.args(["--config", &settings]).spawn()?);
     }
+    let served =
+        machine::block_on(soon("it serves while the machine lacks its address", async || {
+            ironclad(&["token", "create", "--quiet", "--data-dir", &data]).map(drop)
+        }));
+    machine::uplink(ADDRESS, "192.0.2.1")?;
     let seen = machine::block_on(soon("its keys can be shared", async || {
         let status = ironclad(&["cluster", "status", "--data-dir", &data])?;
         ensure!(status.contains(ADDRESS) && status.contains("leader"), "{status}");
@@ -213,7 +217,7 @@ fn open_to_others(root: &str) -> anyhow::Result<()> {
         daemon.kill()?;
         daemon.wait()?;
     }
-    seen
+    served.and(seen)
 }
 
 /// Debian as `deploy/packages.sh` has fetched it, with the services and what looks at them.

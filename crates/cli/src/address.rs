@@ -31,6 +31,11 @@ pub(crate) fn towards(peer: impl ToSocketAddrs) -> Option<IpAddr> {
     peer.to_socket_addrs().ok()?.find_map(from)
 }
 
+/// Whether this machine has an address now.
+pub(crate) fn is_own(address: IpAddr) -> bool {
+    UdpSocket::bind((address, 0)).is_ok()
+}
+
 fn interface(six: bool) -> Option<IpAddr> {
     let addresses = nix::ifaddrs::getifaddrs().ok()?;
     // What is on `lo` we have put there ourselves.

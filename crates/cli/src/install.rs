@@ -299,6 +299,10 @@ fn apart(args: &Args, layout: &Layout) -> anyhow::Result<()> {
     if own.is_empty() {
         let known = known(NODE_IP).into_iter().flat_map(|own| own.split(','));
         own = known.filter_map(|own| own.parse().ok()).collect();
+        // The machine has moved. A timer does not decide that: the address may be away only for the moment.
+        if place.root.is_none() && !args.certificates && !own.iter().copied().all(address::is_own) {
+            own.clear();
+        }
     }
     // An image's machine will have others than this.
     if own.is_empty() && place.root.is_none() {

@@ -156,6 +156,17 @@ impl Client {
     pub fn urls(&self) -> anyhow::Result<Vec<String>> {
         advertised(&self.advertise, &self.tls, &self.listen).context("client.advertise")
     }
+
+    /// Where tools on its own machine do.
+    #[must_use]
+    pub fn local_url(&self) -> String {
+        let scheme = if self.tls == "files" { "https" } else { "http" };
+        match self.listen.parse::<std::net::SocketAddr>() {
+            // No certificate is for "any address".
+            Ok(any) if any.ip().is_unspecified() => format!("{scheme}://127.0.0.1:{}", any.port()),
+            _ => format!("{scheme}://{}", self.listen),
+        }
+    }
 }
 
 impl Peer {

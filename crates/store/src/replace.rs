@@ -134,8 +134,7 @@ impl Cluster {
     fn new(config: &Config, mut endpoints: Vec<String>) -> anyhow::Result<Self> {
         let is_tls = config.client.tls == "files";
         if endpoints.is_empty() {
-            let scheme = if is_tls { "https" } else { "http" };
-            endpoints.push(format!("{scheme}://{}", config.client.listen));
+            endpoints.push(config.client.local_url());
         }
         let tls = if is_tls { config.client.files.client()? } else { None };
         let channels: Result<_, _> =

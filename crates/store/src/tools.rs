@@ -65,9 +65,8 @@ pub(crate) fn settings(words: &[String]) -> anyhow::Result<Config> {
 }
 
 async fn save(file: &Path, config: &Config) -> anyhow::Result<()> {
-    let scheme = if config.client.tls == "files" { "https" } else { "http" };
-    let url = format!("{scheme}://{}", config.client.listen);
-    let tls = if scheme == "https" { config.client.files.client()? } else { None };
+    let url = config.client.local_url();
+    let tls = if config.client.tls == "files" { config.client.files.client()? } else { None };
     let channel = daemon::channel::connect(&url, tls.as_ref())?;
     let mut client = MaintenanceClient::new(channel);
     let answer = client.snapshot(SnapshotRequest {}).await;

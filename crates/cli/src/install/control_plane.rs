@@ -1,7 +1,7 @@
 //! A machine with a service for each daemon, as one of several in a control plane. What `ironclad up` and `join` do for that
 //! within their process is done here from outside: by the services' environment, and by calls to the store.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
@@ -36,17 +36,25 @@ pub(super) fn enroll(args: &Args, layout: &Layout) -> anyhow::Result<()> {
 pub(super) fn variables(layout: &Layout, own: IpAddr) -> anyhow::Result<Vec<(String, String)>> {
     let initial = Member::open(layout)?.and_then(|member| member.place.initial_cluster);
     let ctx = Context::new(CancellationToken::new());
-    let store = members::config(layout, own, initial.as_deref(), &ctx)?;
+    let mut store = members::config(layout, own, initial.as_deref(), &ctx)?;
     let mut all = Vec::new();
     let mut set = |key: &str, value: &str| all.push((format!("IRONCLAD_{key}"), value.to_owned()));
     set("STORE__NAME", &store.name);
     set("STORE__INITIAL_CLUSTER", &store.initial_cluster);
     set("STORE__INITIAL_CLUSTER_STATE", &store.initial_cluster_state);
-    for (side, listen) in [("CLIENT", &store.client.listen), ("PEER", &store.peer.listen)] {
+    // These are written once, and the machine may get another address: store and API server must not depend on it.
+    let any = if own.is_ipv4() {
+        IpAddr::V4(Ipv4Addr::UNSPECIFIED)
+    } else {
+        IpAddr::V6(Ipv6Addr::UNSPECIFIED)
+    };
+    for (side, listen) in [("CLIENT", &mut store.client.listen), ("PEER", &mut store.peer.listen)] {
+        set(&format!("STORE__{side}__ADVERTISE"), &format!("https://{listen}"));
+        *listen = SocketAddr::new(any, listen.parse::<SocketAddr>()?.port()).to_string();
         set(&format!("STORE__{side}__LISTEN"), listen);
         set(&format!("STORE__{side}__TLS"), "files");
     }
-    set("APISERVER__STORE__ENDPOINTS", &format!("https://{}", store.client.listen));
+    set("APISERVER__STORE__ENDPOINTS", &store.client.local_url());
     for files in ["STORE__CLIENT__FILES", "STORE__PEER__FILES", "APISERVER__STORE__TLS"] {
         for (key, file) in [("CA", "ca.crt"), ("CERT", "member.crt"), ("KEY", "member.key")] {
             set(&format!("{files}__{key}"), &format!("{SETTINGS}/pki/store/{file}"));
