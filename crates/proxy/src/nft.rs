@@ -107,6 +107,8 @@ fn after<A: Family>() -> u32 {
 
 const PORT: Type = Type(13, 4);
 const PROTOCOL: Type = Type(12, 4);
+/// Any byte; see [`NUMBER`].
+const BYTE: Type = PROTOCOL;
 const VERDICTS: Type = Type(0xffff_ff00, 16);
 
 /// Flags of a set.
@@ -225,8 +227,9 @@ impl Set {
         Self::fronts::<A>(matches!(front, Front::Address(..)), served)
     }
 
-    fn loops<A: Family>() -> Self {
-        Self::fixed::<A>(c"loops", 5, joined(&[A::TYPE, A::TYPE]), None)
+    /// Each byte beside itself. The kernel cannot compare two parts of a packet, but it can look them up together.
+    fn twins<A: Family>() -> Self {
+        Self::fixed::<A>(c"twins", 5, joined(&[BYTE, BYTE]), None)
     }
 
     fn neighbours<A: Family>() -> Self {
@@ -426,8 +429,8 @@ pub fn rebuild<A: Family>(rules: &Ruleset<A>, pods: Cidr<A>) -> anyhow::Result<(
         .map(Set::list::<A>);
     let targets =
         (1..=DRAWN_TARGETS_MAX).map(Targets::Among).chain((0..SHARES).map(Targets::Share));
-    let addresses = [Set::loops::<A>(), Set::neighbours::<A>()];
-    for set in fronts.chain(lists).chain(addresses).chain(targets.map(Set::targets::<A>)) {
+    let others = [Set::twins::<A>(), Set::neighbours::<A>()];
+    for set in fronts.chain(lists).chain(others).chain(targets.map(Set::targets::<A>)) {
         writer.set(&set, Part::New);
     }
     fixed::add(&mut writer.batch, &table, pods);
@@ -528,11 +531,6 @@ impl<'a> Writer<'a> {
             }
             Op::AddTargets(targets) => self.targets(targets, true),
             Op::RemoveTargets(targets) => self.targets(targets, false),
-            Op::AddLoops(pods) => {
-                let element = |pod: &A| (pod.bytes().repeat(2), Value::None);
-                let elements: Vec<_> = pods.iter().map(element).collect();
-                change(&mut self.batch, &Set::loops::<A>(), true, &elements);
-            }
         }
         Ok(())
     }

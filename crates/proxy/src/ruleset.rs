@@ -80,8 +80,6 @@ pub struct Ruleset<A = Ipv4Addr> {
     pub listed: BTreeSet<(List, Front<A>)>,
     /// Where clients are sent by lot: a target for each number from 0 on.
     pub targets: BTreeMap<Lot<A>, Target<A>>,
-    /// Pods that may reach themselves through a Service.
-    pub loops: BTreeSet<A>,
 }
 
 /// What was drawn at a front.
@@ -99,7 +97,7 @@ impl<A> Default for Ruleset<A> {
     fn default() -> Self {
         let (sets, chains) = (BTreeMap::new(), BTreeMap::new());
         let (verdicts, targets) = (BTreeMap::new(), BTreeMap::new());
-        Self { sets, chains, verdicts, targets, listed: BTreeSet::new(), loops: BTreeSet::new() }
+        Self { sets, chains, verdicts, targets, listed: BTreeSet::new() }
     }
 }
 
@@ -126,8 +124,6 @@ pub enum Op<A = Ipv4Addr> {
     AddTargets(Vec<(Lot<A>, Target<A>)>),
     /// Send them there no more.
     RemoveTargets(Vec<(Lot<A>, Target<A>)>),
-    /// Let pods reach themselves. That stays: it means nothing to a pod that is behind no Service.
-    AddLoops(Vec<A>),
     /// Remove an empty chain that nothing leads to.
     RemoveChain(String),
     /// Remove a set that no rule names.
@@ -164,7 +160,6 @@ pub fn ruleset<A: Address>(model: &Model<A>, balance: bool) -> Ruleset<A> {
             rules.chains.insert(chain_name(front), steps);
             rules.verdicts.insert(*front, Verdict::Chain(chain_name(front)));
         }
-        rules.loops.extend(backend.targets.iter().map(|target| target.address));
     }
     rules
 }
@@ -251,8 +246,6 @@ pub fn diff<A: Address>(old: &Ruleset<A>, new: &Ruleset<A>) -> Vec<Op<A>> {
     let (gone, come) = (only_in(old, new), only_in(new, old));
     ops.extend((!gone.is_empty()).then_some(Op::RemoveTargets(gone)));
     ops.extend((!come.is_empty()).then_some(Op::AddTargets(come)));
-    let loops: Vec<A> = new.loops.difference(&old.loops).copied().collect();
-    ops.extend((!loops.is_empty()).then_some(Op::AddLoops(loops)));
     for name in old.chains.keys().filter(|name| !new.chains.contains_key(*name)) {
         ops.extend([Op::Empty(name.clone()), Op::RemoveChain(name.clone())]);
     }
@@ -308,7 +301,6 @@ mod tests {
             Op::Unlist(all) => format!("off {:?}", lists(all)),
             Op::AddTargets(targets) => format!("send{}", lots(targets)),
             Op::RemoveTargets(targets) => format!("no more{}", lots(targets)),
-            Op::AddLoops(pods) => format!("loop {pods:?}"),
             Op::RemoveChain(name) => format!("remove chain {name}"),
             Op::RemoveSet(name) => format!("remove set {name}"),
         };
@@ -326,8 +318,7 @@ mod tests {
             &Model::default(),
             &model(&[5, 6], None),
             "on [MarkedOutsiders, Drawn]
-             send 0=10.244.0.5:8080 1=10.244.0.6:8080
-             loop [10.244.0.5, 10.244.0.6]",
+             send 0=10.244.0.5:8080 1=10.244.0.6:8080",
         );
     }
 
@@ -337,8 +328,7 @@ mod tests {
             &model(&[5, 6], None),
             &model(&[5, 7], None),
             "no more 1=10.244.0.6:8080
-             send 1=10.244.0.7:8080
-             loop [10.244.0.7]",
+             send 1=10.244.0.7:8080",
         );
     }
 
@@ -373,7 +363,6 @@ mod tests {
              fill svc-10.96.0.9-6-80: again 10.244.0.5:8080, again 10.244.0.7:8080, 1/2 10.244.0.5:8080, 1/1 10.244.0.7:8080
              no more 1=10.244.0.6:8080
              send 1=10.244.0.7:8080
-             loop [10.244.0.7]
              remove set svc-10.96.0.9-6-80-10.244.0.6-8080-60s",
         );
     }
@@ -381,7 +370,7 @@ mod tests {
     #[test]
     fn where_something_else_chooses_rules_only_mark() {
         let ops = diff(&Ruleset::default(), &ruleset(&model(&[5, 6], Some(60)), false));
-        assert_eq!(text(&ops), "on [MarkedOutsiders]\nloop [10.244.0.5, 10.244.0.6]");
+        assert_eq!(text(&ops), "on [MarkedOutsiders]");
     }
 
     #[test]

@@ -1,13 +1,13 @@
 //! The rules that are the same whatever Services there are: they look packets up in sets and maps.
 
 use super::expressions::{
-    DESTINATION, SOURCE, compare, destination, destination_port, expr, from_elsewhere, immediate,
-    jump, look_up, look_up_not, mark, mask, of_another, of_this_machine, protocol, refuse, source,
-    to_room,
+    DESTINATION, NETWORK, SOURCE, compare, destination, destination_port, expr, from_elsewhere,
+    immediate, jump, look_up, look_up_not, mark, mask, of_another, of_this_machine, payload,
+    protocol, refuse, source, to_room,
 };
 use super::{
     Batch, Chain, ChainType, Expr, Family, Hook, MsgType, Policy, R0, R1, REFUSE, Set, Table,
-    Targets, VERDICT, add_rule, after, draw, policies, within,
+    Targets, VERDICT, Value, add_rule, after, change, draw, policies, within,
 };
 use crate::model::{Cidr, Protocol};
 use crate::ruleset::{DRAWN_TARGETS_MAX, List};
@@ -127,13 +127,15 @@ fn add_masquerade<A: Family>(batch: &mut Batch, table: &Table, pods: Cidr<A>) {
     ];
     add_rule(batch, &chain, marked);
     // A pod that reaches itself through its Service must see the answer come from there.
-    let own = [
-        source::<A>(R0),
-        destination::<A>(after::<A>()),
-        look_up(&Set::loops::<A>(), R0, None),
-        masquerade(),
-    ];
-    add_rule(batch, &chain, own);
+    let twins = Set::twins::<A>();
+    let all: Vec<_> = (0..=u8::MAX).map(|byte| ([byte, 0, 0, 0].repeat(2), Value::None)).collect();
+    change(batch, &twins, true, &all);
+    // From the last byte, in which most addresses differ.
+    let to_itself = (A::SOURCE..A::SOURCE + A::TYPE.1).rev().flat_map(|at| {
+        let (from, to) = (payload(NETWORK, at, 1, R0), payload(NETWORK, at + A::TYPE.1, 1, R1));
+        [from, to, look_up(&twins, R0, None)]
+    });
+    add_rule(batch, &chain, to_itself.chain(of_another(SOURCE)).chain([masquerade()]));
     // A pod cannot answer to the loopback address, from which this machine may ask at a host port.
     let mut local: Vec<Expr> = within(source::<A>, A::LOOPBACK, false).into();
     local.extend(within(destination::<A>, pods, false));
