@@ -2,6 +2,8 @@
 //! killed in between.
 #![allow(clippy::disallowed_methods)] // a test as a whole, which measures itself
 
+mod controller;
+
 use std::collections::{BTreeMap, HashMap};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -23,6 +25,8 @@ use tokio::net::UnixListener;
 use tokio::task::JoinHandle;
 use tokio_stream::wrappers::UnixListenerStream;
 use tonic::{Request, Response, Status};
+use wire::csi::controller_server::ControllerServer;
+use wire::csi::identity_server::IdentityServer;
 use wire::csi::node_server::{Node, NodeServer};
 use wire::csi::{self as pb, node_service_capability as ability};
 
@@ -56,6 +60,8 @@ impl Disks {
         let incoming = UnixListenerStream::new(UnixListener::bind(path)?);
         let mut server = tonic::transport::Server::builder();
         let server = server
+            .add_service(IdentityServer::new(self.clone()))
+            .add_service(ControllerServer::new(self.clone()))
             .add_service(NodeServer::new(self.clone()))
             .add_service(Registrar::service("CSIPlugin", DRIVER, "1.0.0", &self.socket));
         Ok(tokio::spawn(server.serve_with_incoming(incoming)))
@@ -390,6 +396,7 @@ async fn drivers() -> anyhow::Result<()> {
     seen = cluster.seen().await?;
     until("nothing is mounted", async || Ok(disks.mounts.lock().is_empty())).await?;
     until("the volume is detached", async || Ok(attachments(&seen).await?.is_empty())).await?;
+    controller::provisions(&cluster, &seen, &disks).await.context("controller calls")?;
     registrar.abort();
     driver.abort();
     cluster.check_log(&[

@@ -19,6 +19,7 @@ use say;
 mod address;
 mod board;
 mod cluster;
+mod csi;
 mod describe;
 mod down;
 mod exec;
@@ -115,6 +116,8 @@ enum Command {
     /// List, load, pull and remove the images that nodes have
     #[command(subcommand)]
     Image(image::Image),
+    /// Have a CSI driver create, attach, detach and delete volumes; runs in its pod
+    CsiController(csi::Args),
     /// Try the cluster out with nodes that only seem to be there
     #[command(subcommand)]
     Simulate(simulate::Simulate),
@@ -205,6 +208,7 @@ fn main() -> ExitCode {
         Command::Rollout(command) => done(rollout::rollout(&command)),
         Command::Wait(args) => done(rollout::wait(&args)),
         Command::Image(command) => done(image::main(&command)),
+        Command::CsiController(args) => done(csi::main(&args)),
         Command::Simulate(command) => done(simulate::main(&command)),
     };
     result.unwrap_or_else(|error| {

@@ -184,6 +184,18 @@ pub fn bearing(channel: Channel, token: &str) -> anyhow::Result<Channel> {
     })))
 }
 
+/// The same with the token that a file has at the time of each call: a pod's is replaced before it expires.
+pub fn bearing_file(channel: Channel, path: std::path::PathBuf) -> Channel {
+    BoxCloneSyncService::new(tower::service_fn(move |request: Request<Body>| {
+        let token = std::fs::read_to_string(&path).context("read the token");
+        let bearer = token.and_then(|token| bearing(channel.clone(), token.trim()));
+        match bearer {
+            Ok(bearer) => Either::Left(bearer.oneshot(request)),
+            Err(error) => Either::Right(std::future::ready(Err(TransportError(error.into())))),
+        }
+    }))
+}
+
 /// A channel that calls `routes` directly, with `caller` as an extension of every request.
 pub fn in_memory<S, E>(routes: S, caller: E) -> Channel
 where

@@ -56,7 +56,7 @@ pub mod registration {
     tonic::include_proto!("pluginregistration");
 }
 
-/// What a node asks of storage drivers (`proto/csi`).
+/// What is asked of storage drivers (`proto/csi`).
 pub mod csi {
     tonic::include_proto!("csi.v1");
 }
