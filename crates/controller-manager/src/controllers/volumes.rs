@@ -436,6 +436,11 @@ fn other_taken(volume: &PersistentVolume) -> Plan {
     if annotation(&annotations, PROVISIONED_BY) == Some(PROVISIONER) {
         return Plan::new().push(Action::delete(volume));
     }
+    let policy = volume.spec.as_ref().and_then(|s| s.persistent_volume_reclaim_policy.as_deref());
+    if annotations.contains_key(PROVISIONED_BY) && policy == Some("Delete") {
+        // It was made for this claim alone, and its provisioner deletes only what is released.
+        return set_phase(volume, "Released", "");
+    }
     let change = if annotations.contains_key(BY_CONTROLLER) {
         json!({"metadata": {"annotations": {BY_CONTROLLER: null}}, "spec": {"claimRef": null}})
     } else {

@@ -175,6 +175,18 @@ fn volumes_say_how_they_are() {
 }
 
 #[test]
+fn a_volume_provisioned_in_vain_is_released() {
+    let more = json!({
+        "metadata": {"annotations": {PROVISIONED_BY: "example.com"}},
+        "spec": {"claimRef": {"name": "c", "namespace": "ns", "uid": "u"}, "persistentVolumeReclaimPolicy": "Delete"},
+    });
+    let elsewhere = claim(&json!({"spec": {"volumeName": "w"}}));
+    let seen = SeenVolume { volume: volume("v", "1Gi", &more), claim: Some(elsewhere) };
+    let plan = VolumeReclaim::reconcile(&seen, T.parse().unwrap());
+    assert_eq!(body(&plan, 0)["status"]["phase"], "Released");
+}
+
+#[test]
 fn our_released_volumes_are_deleted_after_a_moment() {
     let of = |phase: &str, policy: &str| {
         let more = json!({
