@@ -388,7 +388,7 @@ pub fn sandbox(pod: &Pod, node: &NodeFacts, attempt: u32) -> SandboxWish {
             strict_groups: wants_strict_groups(Some(&context)),
             privileged: super::containers(&spec).any(|(_, c)| privileged(c) == Some(true)),
             selinux: context.se_linux_options.as_ref().map(selinux),
-            seccomp: Profile::RuntimeDefault,
+            seccomp: sandbox_seccomp(&spec, &context),
             ..Security::default()
         },
     }
@@ -585,6 +585,17 @@ fn refuse_root(
     Err(Waiting { reason: "CreateContainerConfigError".to_owned(), message })
 }
 
+/// Compiling a filter doubles what runc's init spends on a sandbox. The kubelet always asks for one; we do not where it guards
+/// nothing: no container has a filter itself, and none can reach the pause process, which takes no input.
+fn sandbox_seccomp(spec: &PodSpec, of_pod: &PodSecurityContext) -> Profile {
+    let is_reached = spec.share_process_namespace == Some(true) || spec.host_pid == Some(true);
+    let is_filtered = super::containers(spec).any(|(_, container)| {
+        let own = container.security_context.clone().unwrap_or_default();
+        seccomp(&own, of_pod) != Profile::Unconfined
+    });
+    if is_reached || is_filtered { Profile::RuntimeDefault } else { Profile::Unconfined }
+}
+
 fn seccomp(own: &SecurityContext, of_pod: &PodSecurityContext) -> Profile {
     let profile: Option<&SeccompProfile> =
         own.seccomp_profile.as_ref().or(of_pod.seccomp_profile.as_ref());
@@ -644,6 +655,23 @@ mod tests {
             cluster_domain: "cluster.local".into(),
             resolver: Dns { servers: vec!["1.1.1.1".into()], ..Dns::default() },
             ..NodeFacts::default()
+        }
+    }
+
+    #[test]
+    fn a_sandbox_has_a_filter_where_one_guards_something() {
+        use serde_json::json;
+        let filter = json!({"seccompProfile": {"type": "RuntimeDefault"}});
+        for (spec, want) in [
+            (json!({"containers": [{"name": "c"}]}), false),
+            (json!({"containers": [{"name": "c", "securityContext": filter}]}), true),
+            (json!({"containers": [{"name": "c"}], "securityContext": filter}), true),
+            (json!({"containers": [], "shareProcessNamespace": true}), true),
+            (json!({"containers": [], "hostPID": true}), true),
+        ] {
+            let pod = pod(serde_json::from_value(spec.clone()).unwrap());
+            let profile = sandbox(&pod, &NodeFacts::default(), 0).security.seccomp;
+            assert_eq!(profile == Profile::RuntimeDefault, want, "{spec}");
         }
     }
 
