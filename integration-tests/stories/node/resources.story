@@ -69,3 +69,15 @@ soon GET pods/a -> 200 {status: {hostIP: "=>ip", containerStatuses: [{state: {wa
 DELETE pods/a
 soon GET pods/a -> 200 {status: {phase: Failed, podIP: $ip, containerStatuses: [{state: {terminated: {reason: ContainerStatusUnknown}}}]}}
 PATCH pods/a {metadata: {finalizers: null}}
+
+## An extended resource is given once, and a critical pod takes it from another
+PATCH nodes/n1/status {status: {capacity: {example.com/seat: "1"}}}
+soon GET nodes/n1 -> 200 {status: {allocatable: {example.com/seat: "1"}}}
+let seated $quick, containers: [{name: c, $idle, resources: {limits: {example.com/seat: "1"}}}]
+POST pods {$a, spec: {$seated}}
+soon GET pods/a -> 200 $ready
+POST pods {metadata: {name: c}, spec: {$seated, nodeName: n1}}
+soon GET pods/c -> 200 {status: {phase: Failed, reason: OutOfexample.com/seat}}
+POST pods {metadata: {name: b}, spec: {$seated, nodeName: n1, priorityClassName: system-node-critical}}
+soon GET pods/b -> 200 $ready
+soon GET pods/a -> 200 {status: {phase: Failed, reason: Preempting}}

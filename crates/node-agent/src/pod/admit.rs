@@ -83,7 +83,7 @@ pub fn admit(
     node: &NodeFacts,
 ) -> Result<(), Refusal> {
     suits(pod, at, node)?;
-    if let Some(short) = shortages(pod, others, node).first() {
+    if let Some(short) = shortages(pod, others, at, node).first() {
         return Err((format!("OutOf{}", short.resource), short.text()));
     }
     let beside = others.iter().filter(|other| uid(other) != uid(pod) && holds(other));
@@ -164,7 +164,7 @@ fn host_ports(pod: &Pod) -> Vec<HostPort> {
 /// # Errors
 /// `Infeasible` when it never can on this node, `Deferred` when others have it at present.
 pub fn admit_resize(pod: &Pod, others: &[Arc<Pod>], node: &NodeFacts) -> Result<(), Refusal> {
-    let Some(short) = shortages(pod, others, node).into_iter().next() else { return Ok(()) };
+    let Some(short) = shortages(pod, others, None, node).into_iter().next() else { return Ok(()) };
     if short.requested <= short.capacity {
         return Err(("Deferred".to_owned(), short.text()));
     }
@@ -176,26 +176,20 @@ pub fn admit_resize(pod: &Pod, others: &[Arc<Pod>], node: &NodeFacts) -> Result<
 }
 
 /// Something of which the others have left too little.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shortage {
     /// What, as the API calls it.
-    pub resource: &'static str,
+    pub resource: String,
     requested: i64,
     used: i64,
     capacity: i64,
 }
 
 impl Shortage {
-    /// Its place in [`Amounts`]; for the number of pods, the one after the last.
-    #[must_use]
-    pub fn place(&self) -> usize {
-        SHARED.iter().position(|name| *name == self.resource).unwrap_or(SHARED.len())
-    }
-
     /// How much is missing.
     #[must_use]
     pub fn missing(&self) -> i64 {
-        self.requested + self.used - self.capacity
+        self.requested.saturating_add(self.used) - self.capacity
     }
 
     fn text(&self) -> String {
@@ -209,27 +203,32 @@ impl Shortage {
 
 /// What a pod asks for and the others have left too little of.
 #[must_use]
-pub fn shortages(pod: &Pod, others: &[Arc<Pod>], node: &NodeFacts) -> Vec<Shortage> {
+pub fn shortages(
+    pod: &Pod,
+    others: &[Arc<Pod>],
+    at: Option<&Node>,
+    node: &NodeFacts,
+) -> Vec<Shortage> {
     let others = others.iter().filter(|other| uid(other) != uid(pod) && holds(other));
-    let mut used = Amounts::default();
-    let mut pods = 1;
-    for other in others {
-        let given = as_given(other);
-        add(&mut used, requests(given.as_ref().unwrap_or(other)));
-        pods += 1;
+    let others: Vec<Arc<Pod>> =
+        others.map(|other| as_given(other).map_or_else(|| other.clone(), Arc::new)).collect();
+    let places = (node.pods_max > 0).then_some(("pods", node.pods_max));
+    let mut offered: Vec<(&str, i64)> = places.into_iter().collect();
+    offered.extend(SHARED.into_iter().zip(node.allocatable));
+    let listed = at.and_then(|at| at.status.as_ref()?.allocatable.as_ref());
+    for name in listed.into_iter().flat_map(|list| list.keys()) {
+        let amount = quantity(listed, name).map_or(0, Quantity::value);
+        // An extended resource of which the node has none may be the cluster's, or come from a ResourceClaim.
+        if name.starts_with("hugepages-") || (name.contains('/') && amount > 0) {
+            offered.push((name.as_str(), amount));
+        }
     }
-    let wanted = requests(pod);
-    let places =
-        Shortage { resource: "pods", requested: 1, used: pods - 1, capacity: node.pods_max };
-    let amounts = (0..SHARED.len()).map(|i| Shortage {
-        resource: SHARED[i],
-        requested: wanted[i],
-        used: used[i],
-        capacity: node.allocatable[i],
+    let all = offered.into_iter().filter_map(|(resource, capacity)| {
+        let requested = Some(request(pod, resource)).filter(|amount| *amount > 0)?;
+        let used = others.iter().map(|other| request(other, resource)).fold(0, i64::saturating_add);
+        Some(Shortage { resource: resource.to_owned(), requested, used, capacity })
     });
-    let places = Some(places).filter(|_| node.pods_max > 0);
-    let all = places.into_iter().chain(amounts);
-    all.filter(|short| short.requested > 0 && short.missing() > 0).collect()
+    all.filter(|short| short.missing() > 0).collect()
 }
 
 /// Whether a pod still has its share of the node.
@@ -239,27 +238,30 @@ pub fn holds(pod: &Pod) -> bool {
     !matches!(phase, Some("Succeeded" | "Failed"))
 }
 
-fn add(sum: &mut Amounts, more: Amounts) {
-    sum.iter_mut().zip(more).for_each(|(sum, more)| *sum = sum.saturating_add(more));
-}
-
-fn read(list: Option<&List>) -> Amounts {
-    SHARED.map(|name| {
-        let quantity = quantity(list, name).unwrap_or(Quantity::ZERO);
-        if name == "cpu" { quantity.milli_value() } else { quantity.value() }
-    })
+fn read(list: Option<&List>, name: &str) -> i64 {
+    let quantity = quantity(list, name).unwrap_or(Quantity::ZERO);
+    if name == "cpu" { quantity.milli_value() } else { quantity.value() }
 }
 
 /// What a pod asks for.
 #[must_use]
 pub fn requests(pod: &Pod) -> Amounts {
-    let Some(spec) = &pod.spec else { return Amounts::default() };
-    let own = |c: &Container| read(c.resources.as_ref().and_then(|r| r.requests.as_ref()));
-    let mut total = [0, 1, 2].map(|i| busiest(spec, |container| own(container)[i]));
-    let of_pod = read(spec.resources.as_ref().and_then(|r| r.requests.as_ref()));
-    total.iter_mut().zip(of_pod).filter(|(_, own)| *own > 0).for_each(|(sum, own)| *sum = own);
-    add(&mut total, read(spec.overhead.as_ref()));
-    total
+    SHARED.map(|resource| request(pod, resource))
+}
+
+/// What it asks for of any one resource.
+#[must_use]
+pub fn request(pod: &Pod, resource: &str) -> i64 {
+    if resource == "pods" {
+        return 1;
+    }
+    let Some(spec) = &pod.spec else { return 0 };
+    let of = |r: Option<&ResourceRequirements>| read(r.and_then(|r| r.requests.as_ref()), resource);
+    let total = match of(spec.resources.as_ref()) {
+        0 => busiest(spec, |container| of(container.resources.as_ref())),
+        own => own,
+    };
+    total.saturating_add(read(spec.overhead.as_ref(), resource))
 }
 
 fn forbidden_sysctl(pod: &Pod, spec: &PodSpec, node: &NodeFacts) -> Option<String> {
@@ -322,7 +324,7 @@ fn same(a: Option<&ResourceRequirements>, b: Option<&ResourceRequirements>) -> b
     let of = |r: Option<&ResourceRequirements>| {
         let (requests, limits) =
             (r.and_then(|r| r.requests.as_ref()), r.and_then(|r| r.limits.as_ref()));
-        [read(requests), read(limits)].map(|amounts| [amounts[0], amounts[1]])
+        [requests, limits].map(|list| [read(list, "cpu"), read(list, "memory")])
     };
     of(a) == of(b)
 }

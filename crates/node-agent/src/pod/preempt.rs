@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 
-use super::admit::{Amounts, Shortage, holds, requests};
+use super::admit::{Shortage, holds, request};
 use super::evict::is_critical;
 use super::resources::{Qos, qos};
 use super::uid;
@@ -14,29 +14,21 @@ pub const REASON: &str = "Preempting";
 /// The same as a sentence.
 pub const MESSAGE: &str = "Preempted in order to admit critical pod";
 
-/// What is still to be freed: resource by its place in [`Amounts`], and how much; the last place is that of pods.
-type Lack = Vec<(usize, i64)>;
-
-const PODS: usize = 3;
-
-/// What a pod gives back when it goes.
-fn frees(pod: &Pod, resource: usize) -> i64 {
-    let amounts: Amounts = requests(pod);
-    if resource == PODS { 1 } else { amounts[resource] }
-}
+/// What is still to be freed: which resource, and how much.
+type Lack = Vec<(String, i64)>;
 
 fn less(lack: &Lack, pods: &[&Arc<Pod>]) -> Lack {
-    let left = |(resource, amount): &(usize, i64)| {
-        let freed: i64 = pods.iter().map(|pod| frees(pod, *resource)).sum();
-        (*resource, amount - freed)
+    let left = |(resource, amount): &(String, i64)| {
+        let freed: i64 = pods.iter().map(|pod| request(pod, resource)).sum();
+        (resource.clone(), amount - freed)
     };
     lack.iter().map(left).filter(|(_, amount)| *amount > 0).collect()
 }
 
 /// How far a pod's going leaves us from what is lacking: each resource counts by its part that is still missing.
 fn distance(lack: &Lack, pod: &Pod) -> f64 {
-    let part = |(resource, amount): &(usize, i64)| {
-        let left = (amount - frees(pod, *resource)).max(0);
+    let part = |(resource, amount): &(String, i64)| {
+        let left = (amount - request(pod, resource)).max(0);
         (left as f64 / *amount as f64).powi(2)
     };
     lack.iter().map(part).sum()
@@ -46,7 +38,7 @@ fn distance(lack: &Lack, pod: &Pod) -> f64 {
 fn choose(mut pods: Vec<&Arc<Pod>>, mut lack: Lack) -> Vec<&Arc<Pod>> {
     let mut chosen = Vec::new();
     while !lack.is_empty() {
-        let size = |pod: &Pod| (frees(pod, 1), frees(pod, 0));
+        let size = |pod: &Pod| (request(pod, "memory"), request(pod, "cpu"));
         let best = pods.iter().enumerate().min_by(|(_, a), (_, b)| {
             let by_distance = distance(&lack, a).total_cmp(&distance(&lack, b));
             by_distance.then_with(|| size(a).cmp(&size(b))).then_with(|| uid(a).cmp(uid(b)))
@@ -67,7 +59,7 @@ pub fn victims(
     others: &[Arc<Pod>],
     short: &[Shortage],
 ) -> Result<Vec<Arc<Pod>>, String> {
-    let lack: Lack = short.iter().map(|s| (s.place(), s.missing())).collect();
+    let lack: Lack = short.iter().map(|s| (s.resource.clone(), s.missing())).collect();
     let priority = |pod: &Pod| pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
     let may_go = |other: &&Arc<Pod>| {
         holds(other) && (!is_critical(other) || priority(other) < priority(pod))
@@ -75,10 +67,7 @@ pub fn victims(
     let pods: Vec<&Arc<Pod>> = others.iter().filter(may_go).collect();
     let missing = less(&lack, &pods);
     if !missing.is_empty() {
-        let names = |(place, amount): &(usize, i64)| {
-            let of = short.iter().find(|s| s.place() == *place).map_or("", |s| s.resource);
-            format!("(res: {of}, q: {amount}), ")
-        };
+        let names = |(of, amount): &(String, i64)| format!("(res: {of}, q: {amount}), ");
         let missing: String = missing.iter().map(names).collect();
         return Err(format!(
             "preemption: error finding a set of pods to preempt: no set of running pods found to reclaim resources: \
@@ -145,7 +134,7 @@ mod tests {
         let node = NodeFacts { allocatable: [4000, 1000 << 20, 1 << 40], ..NodeFacts::default() };
         for (wanted, want) in cases {
             let new = pod("new", "burstable", wanted, 2_000_000_000);
-            let short = shortages(&new, &others, &node);
+            let short = shortages(&new, &others, None, &node);
             let found = match victims(&new, &others, &short) {
                 Ok(found) => found.iter().map(|pod| uid(pod)).collect::<Vec<_>>().join(" "),
                 Err(error) => error,
@@ -166,7 +155,7 @@ mod tests {
             ..NodeFacts::default()
         };
         let new = pod("new", "besteffort", 0, 2_000_001_000);
-        let short = shortages(&new, &others, &node);
+        let short = shortages(&new, &others, None, &node);
         let found = victims(&new, &others, &short).unwrap();
         assert_eq!(found.iter().map(|pod| uid(pod)).collect::<Vec<_>>(), ["e"]);
     }

@@ -174,7 +174,7 @@ impl Worker {
         let is_lacking =
             verdict.is_err() && !*shared.leaving.borrow() && suits(pod, node, &shared.node).is_ok();
         if is_lacking && is_critical(pod) && self.local.evicted.is_none() {
-            match victims(pod, &others, &shortages(pod, &others, &shared.node)) {
+            match victims(pod, &others, &shortages(pod, &others, node, &shared.node)) {
                 Ok(victims) => {
                     self.in_the_way = victims.iter().map(|pod| uid(pod).to_owned()).collect();
                     victims.iter().for_each(|pod| shared.evict(preempted(pod)));
