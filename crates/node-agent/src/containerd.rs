@@ -188,6 +188,10 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
             .spawn()
             .with_context(|| format!("start {}", self.program))?;
         std::fs::write(self.pid_file(), child.id().to_string()).context("write containerd.pid")?;
+        // It gives no container a lower score than its own, and Guaranteed pods are to be killed last.
+        if let Err(error) = std::fs::write(format!("/proc/{}/oom_score_adj", child.id()), "-999") {
+            tracing::info!(%error, "the OOM killer cannot be told to spare Guaranteed pods");
+        }
         let mut waited = Duration::ZERO;
         while !crate::runtime::answers(&channel).await {
             if let Some(status) = child.try_wait().context("wait for containerd")? {

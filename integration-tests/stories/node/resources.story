@@ -2,6 +2,7 @@ let quick terminationGracePeriodSeconds: 0
 let a metadata: {name: a}
 let sh image: "sh:1"
 let idle $sh, args: [-c, sleep 999]
+let in RUN ironclad exec a -c c -- /sh -c
 let ready {status: {conditions: [{type: Ready, status: "True"}, "..."]}}
 let noting $sh, workingDir: /v, volumeMounts: [{name: v, mountPath: /v}]
 let volume volumes: [{name: v, emptyDir: {}}]
@@ -81,3 +82,8 @@ soon GET pods/c -> 200 {status: {phase: Failed, reason: OutOfexample.com/seat}}
 POST pods {metadata: {name: b}, spec: {$seated, nodeName: n1, priorityClassName: system-node-critical}}
 soon GET pods/b -> 200 $ready
 soon GET pods/a -> 200 {status: {phase: Failed, reason: Preempting}}
+
+## A Guaranteed pod is the last that the kernel kills, where root may say so
+RUN echo -997 2>/dev/null >/proc/self/oom_score_adj; echo score $(cat /proc/self/oom_score_adj) -> 0 "=>least"
+POST pods {$a, spec: {$quick, containers: [{name: c, $idle, resources: {limits: {cpu: 100m, memory: 32Mi}}}]}}
+soon $in 'echo score $(cat /proc/1/oom_score_adj)' -> 0 "$least"
