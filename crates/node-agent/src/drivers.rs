@@ -13,6 +13,7 @@ use std::time::Duration;
 use client::{Client, Error, Patch};
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::storage::v1::CSINode;
+use nix::mount::{MsFlags, mount};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::{Notify, OwnedMutexGuard};
@@ -192,6 +193,29 @@ fn known_as(own: &Path) -> PathBuf {
         _ => {}
     }
     if symlink(own, usual).is_ok() { usual.to_owned() } else { own.to_owned() }
+}
+
+/// Puts our directory on a shared mount, as the kubelet does: only so do the mounts of a driver's container reach other pods. systemd
+/// has done that for the whole machine; other inits have not.
+pub(crate) fn share(own: &Path) -> io::Result<()> {
+    let own = own.canonicalize()?;
+    let table = fs::read_to_string("/proc/self/mountinfo")?;
+    let mounts = table.lines().filter_map(|line| {
+        let point = line.split(' ').nth(4)?.replace("\\040", " ");
+        Some((PathBuf::from(point), line.contains(" shared:")))
+    });
+    let above = mounts.clone().filter(|(point, _)| own.starts_with(point));
+    let Some((point, false)) = above.max_by_key(|(point, _)| point.as_os_str().len()) else {
+        return Ok(());
+    };
+    let none = None::<&str>;
+    if point != own {
+        if mounts.clone().any(|(point, _)| point.starts_with(&own)) {
+            return Err(io::Error::other("it would hide the mounts of running pods"));
+        }
+        mount(Some(&own), &own, none, MsFlags::MS_BIND, none)?;
+    }
+    Ok(mount(none, &own, none, MsFlags::MS_SHARED, none)?)
 }
 
 /// Undoes what [`Drivers::new`] did outside of our directory.

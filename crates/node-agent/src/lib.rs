@@ -414,6 +414,10 @@ fn keep(
 
 /// The runtime with our images in it, and where its CNI configuration goes.
 async fn runtime(config: &Config) -> anyhow::Result<(Runtime, PathBuf)> {
+    // Before containerd mounts anything there.
+    if let Err(error) = drivers::share(&config.data_dir) {
+        tracing::info!(%error, "the node's directory is no shared mount: mounts do not propagate");
+    }
     let own = private_containerd(config);
     let given = Path::new(&config.containerd_address);
     let channel = if config.containerd_address.is_empty() {

@@ -82,3 +82,11 @@ STRATEGIC pods/a {spec: {containers: [{name: c, image: "docker.io/library/sh:1"}
 soon GET events -> 200 "~Read-only file system"
 RUN umount -l $dir/node/pods/$uid
 soon GET pods/a -> 200 {status: {containerStatuses: [{restartCount: 1, ready: true}]}}
+
+## Mounts pass from a privileged container to those that ask for them
+POST pods {$a, spec: {$quick, securityContext: {runAsUser: 0}, volumes: [{name: v, emptyDir: {}}], containers: [
+  {name: c, $idle, volumeMounts: [{name: v, mountPath: /v, mountPropagation: HostToContainer}, {name: v, mountPath: /w}]},
+  {name: d, $idle, securityContext: {privileged: true}, volumeMounts: [{name: v, mountPath: /v, mountPropagation: Bidirectional}]}]}}
+soon GET pods/a -> 200 $ready
+RUN ironclad exec a -c d -- /sh -c 'mkdir /v/m && mount -t tmpfs none /v/m && touch /v/m/f'
+$in 'echo /[vw]/m/*' -> 0 /v/m/f
