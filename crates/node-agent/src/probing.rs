@@ -396,6 +396,26 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_grpc_probe_goes_by_the_health_of_its_service() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = i32::from(listener.local_addr().unwrap().port());
+        let (reporter, service) = tonic_health::server::health_reporter();
+        reporter.set_service_status("ill", tonic_health::ServingStatus::NotServing).await;
+        let incoming = tokio_stream::wrappers::TcpListenerStream::new(listener);
+        let server = tonic::transport::Server::builder().add_service(service);
+        let probes = async {
+            for (service, well) in [("", true), ("ill", false), ("unknown", false)] {
+                let found = health("127.0.0.1", port, service, Duration::from_secs(5)).await;
+                assert_eq!(found.is_ok(), well, "{service}: {found:?}");
+            }
+        };
+        tokio::select! {
+            ended = server.serve_with_incoming(incoming) => panic!("{ended:?}"),
+            () = probes => {}
+        }
+    }
+
+    #[tokio::test]
     async fn an_http_probe_goes_by_the_status() {
         let limit = Duration::from_secs(5);
         for (answer, want) in [

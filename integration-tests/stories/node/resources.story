@@ -87,3 +87,10 @@ soon GET pods/a -> 200 {status: {phase: Failed, reason: Preempting}}
 RUN echo -997 2>/dev/null >/proc/self/oom_score_adj; echo score $(cat /proc/self/oom_score_adj) -> 0 "=>least"
 POST pods {$a, spec: {$quick, containers: [{name: c, $idle, resources: {limits: {cpu: 100m, memory: 32Mi}}}]}}
 soon $in 'echo score $(cat /proc/1/oom_score_adj)' -> 0 "$least"
+
+## A RuntimeClass adds its overhead to the pod's cgroup, and says where the pod runs
+POST runtimeclasses {metadata: {name: heavy}, handler: runc, overhead: {podFixed: {memory: 16Mi}}, scheduling: {nodeSelector: {kubernetes.io/os: linux}}}
+soon POST pods {$a, spec: {$quick, runtimeClassName: heavy, containers: [{name: c, $idle, resources: {limits: {memory: 32Mi}}}]}}
+  -> 201 {metadata: {uid: "=>uid"}, spec: {nodeSelector: {kubernetes.io/os: linux}}}
+soon GET pods/a -> 200 $ready
+RUN cd /sys/fs/cgroup; cat memory/*/burstable/pod$uid/memory.limit_in_bytes 2>/dev/null || cat */burstable/pod$uid/memory.max -> 0 "50331648"

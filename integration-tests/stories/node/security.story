@@ -43,3 +43,8 @@ let ps $sh, args: [-c, "ps | cat"]
 PATCH pods/a/ephemeralcontainers {spec: {ephemeralContainers: [{name: d, $ps}, {name: e, $ps, targetContainerName: c}]}}
 soon GET pods/a/log?container=d -> 200 ["~PID", "!~sleep", "..."]
 soon GET pods/a/log?container=e -> 200 "~sleep 999"
+
+## A pod may share the node's processes and IPC
+POST pods {$a, spec: {$quick, hostPID: true, hostIPC: true, containers: [{name: c, $idle}]}}
+RUN echo $(readlink /proc/self/ns/pid /proc/self/ns/ipc) -> 0 "=>node"
+soon $in 'echo $(readlink /proc/self/ns/pid; readlink /proc/self/ns/ipc)' -> 0 "$node"

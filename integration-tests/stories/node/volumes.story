@@ -90,3 +90,9 @@ POST pods {$a, spec: {$quick, securityContext: {runAsUser: 0}, volumes: [{name: 
 soon GET pods/a -> 200 $ready
 RUN ironclad exec a -c d -- /sh -c 'mkdir /v/m && mount -t tmpfs none /v/m && touch /v/m/f'
 $in 'echo /[vw]/m/*' -> 0 /v/m/f
+
+## A pod may have any host name, and variables from a file that an init container wrote
+POST pods {$a, spec: {$quick, hostnameOverride: other.example, volumes: [{name: v, emptyDir: {}}],
+  initContainers: [{name: i, $sh, args: [-c, "echo \"K='one two'\" >/v/env"], volumeMounts: [$v]}],
+  containers: [{name: c, $idle, env: [{name: E, valueFrom: {fileKeyRef: {volumeName: v, path: env, key: K}}}]}]}}
+soon $in 'echo $(hostname; env | grep ^E=)' -> 0 other.example E=one two
