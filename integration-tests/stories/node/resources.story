@@ -2,6 +2,7 @@ let quick terminationGracePeriodSeconds: 0
 let a metadata: {name: a}
 let sh image: "sh:1"
 let idle $sh, args: [-c, sleep 999]
+let in RUN ironclad exec a -c c -- /sh -c
 let ready {status: {conditions: [{type: Ready, status: "True"}, "..."]}}
 let noting $sh, workingDir: /v, volumeMounts: [{name: v, mountPath: /v}]
 let volume volumes: [{name: v, emptyDir: {}}]
@@ -69,3 +70,27 @@ soon GET pods/a -> 200 {status: {hostIP: "=>ip", containerStatuses: [{state: {wa
 DELETE pods/a
 soon GET pods/a -> 200 {status: {phase: Failed, podIP: $ip, containerStatuses: [{state: {terminated: {reason: ContainerStatusUnknown}}}]}}
 PATCH pods/a {metadata: {finalizers: null}}
+
+## An extended resource is given once, and a critical pod takes it from another
+PATCH nodes/n1/status {status: {capacity: {example.com/seat: "1"}}}
+soon GET nodes/n1 -> 200 {status: {allocatable: {example.com/seat: "1"}}}
+let seated $quick, containers: [{name: c, $idle, resources: {limits: {example.com/seat: "1"}}}]
+POST pods {$a, spec: {$seated}}
+soon GET pods/a -> 200 $ready
+POST pods {metadata: {name: c}, spec: {$seated, nodeName: n1}}
+soon GET pods/c -> 200 {status: {phase: Failed, reason: OutOfexample.com/seat}}
+POST pods {metadata: {name: b}, spec: {$seated, nodeName: n1, priorityClassName: system-node-critical}}
+soon GET pods/b -> 200 $ready
+soon GET pods/a -> 200 {status: {phase: Failed, reason: Preempting}}
+
+## A Guaranteed pod is the last that the kernel kills, where root may say so
+RUN echo -997 2>/dev/null >/proc/self/oom_score_adj; echo score $(cat /proc/self/oom_score_adj) -> 0 "=>least"
+POST pods {$a, spec: {$quick, containers: [{name: c, $idle, resources: {limits: {cpu: 100m, memory: 32Mi}}}]}}
+soon $in 'echo score $(cat /proc/1/oom_score_adj)' -> 0 "$least"
+
+## A RuntimeClass adds its overhead to the pod's cgroup, and says where the pod runs
+POST runtimeclasses {metadata: {name: heavy}, handler: runc, overhead: {podFixed: {memory: 16Mi}}, scheduling: {nodeSelector: {kubernetes.io/os: linux}}}
+soon POST pods {$a, spec: {$quick, runtimeClassName: heavy, containers: [{name: c, $idle, resources: {limits: {memory: 32Mi}}}]}}
+  -> 201 {metadata: {uid: "=>uid"}, spec: {nodeSelector: {kubernetes.io/os: linux}}}
+soon GET pods/a -> 200 $ready
+RUN cd /sys/fs/cgroup; cat memory/*/burstable/pod$uid/memory.limit_in_bytes 2>/dev/null || cat */burstable/pod$uid/memory.max -> 0 "50331648"
