@@ -59,8 +59,8 @@ use controllers::devices::{ClaimRelease, PodClaims};
 use controllers::disruption::Disruptions;
 use controllers::disruption::stale::StaleDisruptions;
 use controllers::endpoints::{EndpointsLeft, EndpointsObjects};
-use controllers::endpointslice::EndpointSlices;
 use controllers::endpointslice::mirroring::EndpointsMirror;
+use controllers::endpointslice::{EndpointSlices, hints};
 use controllers::ephemeral::EphemeralVolumes;
 use controllers::eviction::{PodEviction, troubled};
 use controllers::ipam::{self, NodeRanges, range_of};
@@ -76,7 +76,7 @@ use controllers::servicecidr::ServiceCidrs;
 use controllers::statefulset::StatefulSets;
 use controllers::ttl::NodeTtl;
 use controllers::volumes::expansion::VolumeExpander;
-use controllers::volumes::{VolumeBinder, VolumeReclaim};
+use controllers::volumes::{VolumeBinder, VolumeReclaim, claim_of, free_in, not_bound};
 
 const COMPONENT: &str = "kube-controller-manager";
 
@@ -191,6 +191,7 @@ async fn work(client: Client, ctx: Context, leading: CancellationToken) {
     let executor =
         Executor::new(client.clone(), Recorder::start(client.clone(), COMPONENT, "", &inner));
     Pulses::listen(&cache, &inner.clock);
+    controllers::daemonset::forget_nodes();
     let controllers = CONTROLLERS.iter().map(|row| {
         let executor = executor.named(&source(row.name));
         controller::run(*row, cache.clone(), executor, inner.clone(), leading.clone()).boxed()
@@ -212,8 +213,10 @@ async fn loops(
     leading: &CancellationToken,
 ) {
     use controllers::{
-        autoscaler, bootstrap, csr, disruption, garbage, namespace, podgc, quota, tokens, volumes,
+        autoscaler, bootstrap, csr, disruption, garbage, migration, namespace, podgc, quota,
+        tokens, volumes,
     };
+    let migrations: Arc<tokio::sync::Notify> = Arc::default();
     let counted: Arc<Dirty> = Arc::default();
     let (client, cache, executor) = (|| client.clone(), || cache.clone(), || executor.clone());
     let (ctx, leading) = (|| ctx.clone(), || leading.clone());
@@ -227,7 +230,8 @@ async fn loops(
         disruption::scales::run(client(), leading()),
         bootstrap::run(client(), executor(), ctx(), leading()),
         tokens::run(client(), cache(), ctx(), leading()),
-        garbage::run(client(), ctx(), counted, leading()),
+        migration::run(client(), executor(), ctx(), migrations.clone(), leading()),
+        garbage::run(client(), ctx(), counted, migrations, leading()),
         namespace::run(client(), cache(), ctx(), leading()),
     );
 }
@@ -253,7 +257,9 @@ pub fn kinds(client: &Client) -> CacheBuilder {
             Select::all().index("owner", owner_uids).index("namespace", namespace_of),
         )
         .kind::<Pod>(indexed_pods())
-        .kind::<Service>(Select::all().index("namespace", namespace_of))
+        .kind::<Service>(
+            Select::all().index("namespace", namespace_of).index("shares", hints::by_shares),
+        )
         .kind::<EndpointSlice>(Select::all().index("service", service_of))
         .kind::<Endpoints>(Select::all())
         .kind::<Namespace>(Select::all())
@@ -263,13 +269,17 @@ pub fn kinds(client: &Client) -> CacheBuilder {
             Select::many()
                 .project(&kept::NODE)
                 .index("range", range_of)
-                .index("troubled", troubled),
+                .index("troubled", troubled)
+                .index("weight", hints::weight_of),
         )
         .kind::<PersistentVolumeClaim>(
-            Select::all().trim(kept::claim).index("namespace", namespace_of),
+            Select::all()
+                .trim(kept::claim)
+                .index("unbound", not_bound)
+                .index("namespace", namespace_of),
         )
         .kind::<PersistentVolume>(
-            Select::all().trim(kept::volume).index("claim", controllers::volumes::claim_of),
+            Select::all().trim(kept::volume).index("claim", claim_of).index("free", free_in),
         )
         .kind::<ServiceCIDR>(Select::all())
         .kind::<IPAddress>(Select::all())

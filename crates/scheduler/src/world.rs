@@ -46,6 +46,8 @@ const LABELS: Plugins = Plugins::of(&[
     Plugin::VolumeZone,
     Plugin::DynamicResources,
 ]);
+/// Whom its status does.
+const STATUS: Plugins = Plugins::of(&[Plugin::NodeResourcesFit, Plugin::NodeDeclaredFeatures]);
 /// Whom its taints do.
 const TAINTS: Plugins =
     Plugins::of(&[Plugin::TaintToleration, Plugin::NodeUnschedulable, Plugin::PodTopologySpread]);
@@ -197,8 +199,11 @@ impl World {
             self.queue.changed(now, CAME);
             return;
         };
-        let status =
-            |n: &Node| n.status.as_ref().map(|s| (s.allocatable.clone(), s.images.clone()));
+        let status = |n: &Node| {
+            n.status
+                .as_ref()
+                .map(|s| (s.allocatable.clone(), s.images.clone(), s.declared_features.clone()))
+        };
         let Some(old) = old else {
             self.snapshot.put_node(node.clone());
             self.queue.changed(now, Plugins::ALL);
@@ -210,7 +215,7 @@ impl World {
         if labels || spec || status {
             self.snapshot.put_node(node.clone());
         }
-        for (changed, whom) in [(labels, LABELS), (spec, TAINTS), (status, FIT)] {
+        for (changed, whom) in [(labels, LABELS), (spec, TAINTS), (status, STATUS)] {
             if changed {
                 self.queue.changed(now, whom);
             }
@@ -523,5 +528,29 @@ mod tests {
         assert!(!world.waits(&pod(gates)));
         assert!(!world.waits(&pod(json!({"containers": [], "schedulerName": "other"}))));
         assert!(!world.waits(&pod(json!({"containers": [], "nodeName": "n"}))));
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn no_group_is_placed_below_its_minimum(nodes in 0..5_usize, pods in 1..5_usize, least in 1..5_usize) {
+            let members = (0..pods).map(|i| member(&i.to_string(), &least.to_string())).collect();
+            let room = nodes.min(pods);
+            assert_eq!(placed(&world(nodes).decide(members)), if room < least { 0 } else { room });
+        }
+
+        #[test]
+        fn pods_without_gates_are_taken_by_priority(pods: Vec<(i8, bool)>) {
+            let mut world = world(0);
+            for (i, (priority, gated)) in pods.iter().enumerate() {
+                let gates = if *gated { json!([{"name": "g"}]) } else { json!([]) };
+                let pod: Pod = serde_json::from_value(json!({"spec": {"priority": priority, "schedulingGates": gates}})).unwrap();
+                world.pod_changed(&Key::new("ns", i.to_string()), None, Some(&Arc::new(pod)), Duration::ZERO);
+            }
+            let taken = world.queue.take(Duration::from_secs(1), pods.len());
+            let taken: Vec<_> = taken.iter().rev().map(|key| pods[key.name.parse::<usize>().unwrap()]).collect();
+            let mut open: Vec<_> = pods.iter().copied().filter(|(_, gated)| !*gated).collect();
+            open.sort_unstable();
+            assert_eq!(taken, open);
+        }
     }
 }
