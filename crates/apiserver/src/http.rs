@@ -150,15 +150,9 @@ async fn perform(
     query: &Query,
     accept: Option<&str>,
 ) -> Result<HttpResponse, ApiError> {
-    // One object is meant where a selector says so by name.
-    let selector = query.text("fieldSelector");
-    let pinned = matches!(verb, "list" | "watch" | "deletecollection")
-        .then(|| api::selector::FieldSelector::parse(&selector).ok())
-        .flatten();
-    let pinned = pinned.as_ref().and_then(|fields| fields.pinned("metadata.name"));
-    let mut ask = Attributes { verb, fields: &selector, ..request.attributes() };
-    ask.name = if ask.name.is_empty() { pinned.unwrap_or("") } else { ask.name };
-    api.authorizer.check(&request.user, &ask)?;
+    let fields = query.text("fieldSelector");
+    let ask = Attributes { verb, fields: &fields, ..request.attributes() };
+    api.authorizer.check_selection(&request.user, ask)?;
     let accepted = negotiate::accept(accept, request.resource.custom)?;
     let answers_only = !request.resource.stored && request.resource.has_verb("create");
     if answers_only && accepted.form != negotiate::Form::Plain {

@@ -200,13 +200,7 @@ impl Api {
         work: impl Future<Output = Result<Outcome, ApiError>>,
     ) -> Result<Outcome, ApiError> {
         let began = self.clock.monotonic();
-        let mut ask = request.attributes();
-        // One object is meant where a selector says so by name.
-        let selects = ask.name.is_empty() && !ask.fields.is_empty();
-        let fields = selects.then(|| api::selector::FieldSelector::parse(ask.fields).ok());
-        let fields = fields.flatten();
-        ask.name = fields.as_ref().and_then(|all| all.pinned("metadata.name")).unwrap_or(ask.name);
-        let answer = match self.authorizer.check(&request.user, &ask) {
+        let answer = match self.authorizer.check_selection(&request.user, request.attributes()) {
             Ok(()) => work.await,
             Err(refused) => Err(refused),
         };

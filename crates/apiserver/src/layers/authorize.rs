@@ -76,6 +76,16 @@ impl Authorizer {
         if self.allows(user, ask) { Ok(()) } else { Err(forbidden(user, ask)) }
     }
 
+    /// The same for a request that may have a selector: one object is meant where that says so by name.
+    pub(crate) fn check_selection(&self, user: &User, ask: Attributes<'_>) -> Result<(), ApiError> {
+        let selects =
+            ask.name.is_empty() && matches!(ask.verb, "list" | "watch" | "deletecollection");
+        let fields =
+            selects.then(|| api::selector::FieldSelector::parse(ask.fields).ok()).flatten();
+        let name = fields.as_ref().and_then(|all| all.pinned("metadata.name")).unwrap_or(ask.name);
+        self.check(user, &Attributes { name, ..ask })
+    }
+
     /// What a node may do: what its pods' needs say, else what its role says.
     fn node_allows(&self, node: &str, ask: &Attributes<'_>) -> bool {
         if let Some(decided) = super::node::decide(&self.cache, node, ask) {
