@@ -321,3 +321,20 @@ fn indexed_pods() -> Select<Pod> {
         .index("claims-on", controllers::attach::claims_on)
         .index("resource-claim", controllers::devices::used_by)
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn all_end_with_leadership_though_no_cache_was_ever_filled() {
+        let nobody = daemon::channel::connect("http://127.0.0.1:1", None).unwrap();
+        let (ctx, leading) = (Context::new(CancellationToken::new()), CancellationToken::new());
+        let mut all = Box::pin(work(Client::new(nobody, COMPONENT), ctx, leading.clone()));
+        assert!(all.as_mut().now_or_never().is_none());
+        leading.cancel();
+        tokio::time::timeout(Duration::from_secs(20), all).await.unwrap();
+    }
+}
