@@ -79,6 +79,13 @@ boot-systemd:
     RUSTFLAGS="-C target-feature=+crt-static" cargo build --release --target "$(uname -m)-unknown-linux-gnu" -p ironclad-pause -p ironclad-demo
     cargo test -p integration-tests --test daemons -- boot
 
+# find out anew which code the linker puts aside, when idle memory has grown (root)
+cold-code:
+    bash -c 'source deploy/packages.sh && install_missing valgrind "${NODE_PACKAGES[@]}"'
+    CARGO_PROFILE_RELEASE_STRIP=none cargo build --release --workspace --bin ironclad --bin ironclad-node-agent
+    RUSTFLAGS="-C target-feature=+crt-static" cargo build --release --target "$(uname -m)-unknown-linux-gnu" -p ironclad-pause -p ironclad-demo
+    deploy/cold-code.sh "${CARGO_TARGET_DIR:-target}/release" "${CARGO_TARGET_DIR:-target}/$(uname -m)-unknown-linux-gnu/release"
+
 # write the reference pages and the cases that tests compare with the code
 bless:
     BLESS=1 cargo test -p integration-tests --test docs
