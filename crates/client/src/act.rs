@@ -19,6 +19,7 @@
 use std::borrow::Cow;
 use std::future::ready;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -63,8 +64,8 @@ pub enum Op {
         namespace: String,
         /// Its name, or its `generateName` followed by `*`, for people.
         name: String,
-        /// The object.
-        body: Value,
+        /// The object; replicas share it.
+        body: Arc<Value>,
     },
     /// Patch an object or a subresource.
     Patch {
@@ -130,7 +131,7 @@ impl Action {
             kind: Kind::of::<T>(),
             namespace: meta.namespace.clone().unwrap_or_default(),
             name: meta.name.clone().or_else(generated).unwrap_or_default(),
-            body: object.body(),
+            body: Arc::new(object.body()),
         };
         Self::from(op)
     }
@@ -491,6 +492,8 @@ impl Executor {
 
     async fn create(&self, all: Vec<Action>, done: &mut Done) {
         let (mut rest, mut most) = (all.into_iter().peekable(), CREATIONS_FIRST);
+        // Replicas are encoded once.
+        let (mut last, mut text) = (Arc::new(Value::Null), Bytes::new());
         let mut calls = std::iter::from_fn(|| {
             let (mut items, mut made, mut bytes) = (Vec::new(), Vec::new(), 0);
             while let Some(action) =
@@ -498,9 +501,12 @@ impl Executor {
             {
                 tracing::debug!(%action, "acting");
                 let Op::Create { kind, namespace, body, .. } = action.op else { continue };
-                let body = Bytes::from(body.to_string());
-                bytes += body.len();
-                items.push(self.client.creation(&kind, &namespace, body));
+                if !Arc::ptr_eq(&last, &body) {
+                    text = Bytes::from(body.to_string());
+                    last = body;
+                }
+                bytes += text.len();
+                items.push(self.client.creation(&kind, &namespace, text.clone()));
                 made.push((kind, namespace, action.announce));
             }
             most = CREATIONS_MAX.min(2 * most);

@@ -360,7 +360,8 @@ mod tests {
             for action in plan.actions {
                 match action.op {
                     client::act::Op::Create { body, .. } => {
-                        self.attachments.push(serde_json::from_value(body).unwrap());
+                        self.attachments
+                            .push(serde_json::from_value(body.as_ref().clone()).unwrap());
                     }
                     client::act::Op::Delete { .. } => self.attachments.clear(),
                     client::act::Op::Status { patch, .. } => {

@@ -290,7 +290,7 @@ mod tests {
             for action in plan.actions {
                 match action.op {
                     Op::Create { body, .. } => {
-                        let mut job: Job = serde_json::from_value(body).unwrap();
+                        let mut job: Job = serde_json::from_value(body.as_ref().clone()).unwrap();
                         job.metadata.uid.clone_from(&job.metadata.name);
                         self.jobs.push(Arc::new(job));
                     }

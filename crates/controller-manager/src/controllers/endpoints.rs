@@ -366,7 +366,9 @@ mod tests {
 
     fn made(plan: &Plan) -> Endpoints {
         match &plan.actions[0].op {
-            client::act::Op::Create { body, .. } => serde_json::from_value(body.clone()).unwrap(),
+            client::act::Op::Create { body, .. } => {
+                serde_json::from_value(body.as_ref().clone()).unwrap()
+            }
             other => panic!("{other:?}"),
         }
     }

@@ -117,7 +117,8 @@ mod tests {
         let client::act::Op::Create { body, .. } = &plan.actions[0].op else { panic!("{plan:?}") };
         assert_eq!(body["metadata"]["name"], "p-v");
         assert_eq!(body["metadata"]["ownerReferences"][0]["uid"], "u");
-        let made: Arc<PersistentVolumeClaim> = serde_json::from_value(body.clone()).unwrap();
+        let made: Arc<PersistentVolumeClaim> =
+            serde_json::from_value(body.as_ref().clone()).unwrap();
         let again = Seen { pod: pod(), claims: vec![made.clone()] };
         assert!(EphemeralVolumes::reconcile(&again, Timestamp::UNIX_EPOCH).is_empty());
         let mut foreign = (*made).clone();

@@ -19,7 +19,9 @@ use crate::pods::{
     rank_for_deletion,
 };
 
-/// Pods created or deleted at once.
+/// Pods created by one plan: about a second's work. Between two plans none is made, and all are read again.
+const CREATIONS_MAX: usize = 2500;
+/// Pods deleted at once.
 const BURST_PODS: usize = 500;
 /// The condition that says that pods could not be created or deleted.
 pub(super) const FAILURE: &str = "ReplicaFailure";
@@ -171,7 +173,7 @@ impl Wanted<'_> {
         let wanted = usize::try_from(self.replicas).unwrap_or(0);
         if owner.metadata().deletion_timestamp.is_none() {
             let have = active.len() + orphans.len();
-            let missing = wanted.saturating_sub(have).min(BURST_PODS);
+            let missing = wanted.saturating_sub(have).min(CREATIONS_MAX);
             if missing > 0 {
                 let create = Action::create(&self.pod(owner))
                     .announce(owner, "SuccessfulCreate", "Created pod: {}")
@@ -321,6 +323,12 @@ mod tests {
         stray.metadata.labels = None;
         let actions = plan(1, vec![Arc::new(stray)]);
         assert_eq!(actions[..2], ["patch pods ns/a", "create pods ns/web-*"]);
+    }
+
+    #[test]
+    fn a_plan_has_a_bounded_number_of_creations_and_the_status() {
+        assert_eq!(plan(1000, Vec::new()).len(), 1000 + 1);
+        assert_eq!(plan(i32::MAX, Vec::new()).len(), CREATIONS_MAX + 1);
     }
 
     #[test]

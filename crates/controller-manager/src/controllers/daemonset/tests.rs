@@ -58,9 +58,12 @@ impl Cluster {
         for action in self.plan().actions {
             match action.op {
                 Op::Create { kind, body, .. } if kind.resource == "controllerrevisions" => {
-                    self.revisions.push(Arc::new(serde_json::from_value(body).unwrap()));
+                    self.revisions
+                        .push(Arc::new(serde_json::from_value(body.as_ref().clone()).unwrap()));
                 }
-                Op::Create { body, .. } => self.create(serde_json::from_value(body).unwrap()),
+                Op::Create { body, .. } => {
+                    self.create(serde_json::from_value(body.as_ref().clone()).unwrap())
+                }
                 Op::Delete { kind, key, .. } if kind.resource == "controllerrevisions" => {
                     self.revisions.retain(|r| r.metadata.name.as_deref() != Some(&key.name));
                 }

@@ -24,7 +24,7 @@ fn carry_out(plan: &Plan, sets: &mut Vec<Arc<ReplicaSet>>) {
     for action in &plan.actions {
         match &action.op {
             client::act::Op::Create { body, .. } => {
-                let mut set: ReplicaSet = serde_json::from_value(body.clone()).unwrap();
+                let mut set: ReplicaSet = serde_json::from_value(body.as_ref().clone()).unwrap();
                 set.metadata.uid = set.metadata.name.clone();
                 sets.push(Arc::new(set));
             }

@@ -52,7 +52,8 @@ impl Cluster {
     fn carry_out(&mut self, op: Op) {
         match op {
             Op::Create { body, .. } => {
-                let mut claim: ResourceClaim = serde_json::from_value(body).unwrap();
+                let mut claim: ResourceClaim =
+                    serde_json::from_value(body.as_ref().clone()).unwrap();
                 claim.metadata.name = Some("p-gpu-x".into());
                 self.claims.push(claim);
             }

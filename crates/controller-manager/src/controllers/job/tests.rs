@@ -60,7 +60,7 @@ impl Cluster {
         let named = |pod: &Arc<Pod>, key: &Key| pod.metadata.name.as_deref() == Some(&key.name);
         match op {
             Op::Create { body, .. } => {
-                let mut pod: Pod = serde_json::from_value(body).unwrap();
+                let mut pod: Pod = serde_json::from_value(body.as_ref().clone()).unwrap();
                 self.made += 1;
                 pod.metadata.name = Some(format!("p{}", self.made));
                 pod.metadata.uid.clone_from(&pod.metadata.name);

@@ -70,7 +70,7 @@ impl Cluster {
         match op {
             Op::Create { kind, body, .. } => match kind.resource.as_str() {
                 "pods" => {
-                    let mut pod: Pod = serde_json::from_value(body).unwrap();
+                    let mut pod: Pod = serde_json::from_value(body.as_ref().clone()).unwrap();
                     pod.metadata.uid.clone_from(&pod.metadata.name);
                     let image = pod.spec.as_ref().unwrap().containers[0].image.clone();
                     let ready =
@@ -81,9 +81,12 @@ impl Cluster {
                     self.pods.push(Arc::new(pod));
                 }
                 "persistentvolumeclaims" => {
-                    self.claims.push(Arc::new(serde_json::from_value(body).unwrap()));
+                    self.claims
+                        .push(Arc::new(serde_json::from_value(body.as_ref().clone()).unwrap()));
                 }
-                _ => self.revisions.push(Arc::new(serde_json::from_value(body).unwrap())),
+                _ => self
+                    .revisions
+                    .push(Arc::new(serde_json::from_value(body.as_ref().clone()).unwrap())),
             },
             Op::Delete { key, .. } => {
                 self.pods.retain(|p| p.metadata.name.as_deref() != Some(&key.name));

@@ -11,7 +11,7 @@ fn lines(plan: &Plan) -> Vec<String> {
 
 fn body(plan: &Plan, nth: usize) -> Value {
     match &plan.actions[nth].op {
-        client::act::Op::Create { body, .. } => body.clone(),
+        client::act::Op::Create { body, .. } => body.as_ref().clone(),
         client::act::Op::Patch { patch: client::Patch::Merge(patch), .. } => patch.clone(),
         client::act::Op::Status { patch, .. } => patch.clone(),
         other => panic!("{other:?}"),
