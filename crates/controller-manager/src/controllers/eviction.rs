@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::{Node, Pod, Taint};
 use serde_json::json;
 
 use super::nodes::{evicting_taints, no_execute, ready_status};
-use crate::pods::{condition, disrupted};
+use crate::pods::{condition, disrupted, node_of};
 
 /// A pod and its node, with the taints that evict, each with the time since which it does.
 #[derive(Debug)]
@@ -34,7 +34,13 @@ impl Controller for PodEviction {
     const NAME: &'static str = "taint-eviction";
     type Seen = SeenPod;
     const WAKES: &'static [Wake] = &[
-        Wake::own("Pod"),
+        // Only pods of troubled nodes, which it takes the cache to tell.
+        Wake::own_if("Pod", |_| false),
+        Wake::keys("Pod", |cache, changed| {
+            let node = changed.new_as::<Pod>().map_or("", node_of);
+            let is_troubled = cache.count_at::<Node>("troubled", node) > 0;
+            Vec::from_iter(is_troubled.then(|| changed.key.clone()))
+        }),
         Wake::keys("Node", |cache, changed| {
             let taints = |node: Option<&Node>| {
                 node.map(|n| {
