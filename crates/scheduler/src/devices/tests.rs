@@ -307,6 +307,30 @@ fn possible(
 }
 
 proptest! {
+    /// Each node has devices of some models; a claim lists the models in the order in which it likes them.
+    #[test]
+    fn nodes_score_by_the_earliest_alternative_that_they_have(
+        nodes in prop::array::uniform2(prop::collection::btree_set(0..4_u8, 1..3)),
+    ) {
+        use crate::scores::{SCORERS, score};
+        let devices = |models: &BTreeSet<u8>| -> Vec<Value> {
+            models.iter().map(|model| device(&format!("d{model}"), &model.to_string(), 1)).collect()
+        };
+        let mut snapshot = snapshot(&[devices(&nodes[0]), devices(&nodes[1])]);
+        let ways = [0, 1, 2, 3].map(|model: u8| {
+            let selectors = cel(&format!("device.attributes['x.io'].model == '{model}'"));
+            json!({"name": format!("m{model}"), "deviceClassName": "gpu", "selectors": selectors})
+        });
+        claim(&mut snapshot, "c", &json!([{"name": "r", "firstAvailable": ways}]), &json!([]));
+        let (ask, _) = run(&mut snapshot, "p", &["c"]).unwrap();
+        snapshot.devices.give_back(&ask);
+        let at = SCORERS.iter().position(|scorer| scorer.name == "DynamicResources").unwrap();
+        let scores = score(&ask, &snapshot, &[0, 1]);
+        let (first, second) = (scores[0].by[at], scores[1].by[at]);
+        prop_assert_eq!(first.cmp(&second), nodes[1].first().cmp(&nodes[0].first()));
+        prop_assert_eq!(first.max(second), 100);
+    }
+
     /// A claim gets devices that fulfil it, and none only where no subset would.
     #[test]
     fn claims_get_devices_exactly_where_some_would_do(
