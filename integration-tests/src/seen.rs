@@ -14,6 +14,7 @@ use k8s_openapi::api::core::v1::{
     Event, Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod, Service, ServiceAccount,
 };
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::storage::v1::StorageClass;
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
@@ -81,6 +82,7 @@ impl Seen {
             .kind::<PersistentVolume>(Select::all())
             .kind::<PersistentVolumeClaim>(Select::all())
             .kind::<StorageClass>(Select::all())
+            .kind::<PodDisruptionBudget>(Select::all())
             .kind::<Lease>(Select::all())
             .start(&ctx);
         tokio::time::timeout(PATIENCE, cache.synced()).await.context("objects are not listed")?;

@@ -5,15 +5,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::ensure;
-use client::transport::{Delete, Object};
+use client::transport::{Delete, Object, Patch};
 use daemon::{Channel, Context};
 use futures::StreamExt as _;
 use http_body_util::{BodyStream, StreamBody};
 use integration_tests::{Cluster, Fleet, Seen, machine, ready};
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet};
-use k8s_openapi::api::batch::v1::Job;
-use k8s_openapi::api::core::v1::{Pod, Service};
+use k8s_openapi::api::batch::v1::{CronJob, Job};
+use k8s_openapi::api::core::v1::{
+    PersistentVolume, PersistentVolumeClaim, Pod, ReplicationController, Service,
+};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use libtest_mimic::Trial;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -75,8 +78,14 @@ async fn converge() -> anyhow::Result<()> {
     let configs = (controller_manager::Config::default(), scheduler::Config::default());
     let test = async {
         let seen = cluster.seen().await?;
+        let stories = futures::future::try_join4(
+            story(&seen),
+            budget(&seen),
+            schedule(&seen),
+            volumes(&seen),
+        );
         tokio::select! {
-            end = story(&seen) => end,
+            end = stories => end.map(drop),
             end = meddle(&seen, Rng::new(seed)) => end,
         }
     };
@@ -98,6 +107,7 @@ async fn meddle(seen: &Seen, mut lots: Rng) -> anyhow::Result<()> {
     loop {
         touch::<Pod>(seen, &mut lots).await;
         touch::<ReplicaSet>(seen, &mut lots).await;
+        touch::<PersistentVolumeClaim>(seen, &mut lots).await;
         let of = |pod: &Value| pod["metadata"]["labels"]["pod-template-hash"].clone();
         let pods = seen.pods("recreated");
         let running: Vec<_> = pods.iter().filter(|pod| ready(pod)).map(of).collect();
@@ -164,4 +174,81 @@ async fn story(seen: &Seen) -> anyhow::Result<()> {
         APPS.iter().all(|app| seen.pods(app).is_empty()).then_some(())
     })
     .await
+}
+
+/// A ReplicationController shrinks under a PodDisruptionBudget.
+async fn budget(seen: &Seen) -> anyhow::Result<()> {
+    let labels = json!({"app": "guarded"});
+    seen.create::<ReplicationController>(set("guarded", &json!({"selector": labels}))).await?;
+    let spec = json!({"maxUnavailable": "50%", "selector": {"matchLabels": labels}});
+    seen.create::<PodDisruptionBudget>(object("guarded", &spec)).await?;
+    for replicas in [COUNT, COUNT / 2] {
+        seen.merge::<ReplicationController>("guarded", json!({"spec": {"replicas": replicas}}))
+            .await?;
+        seen.ready_pods("guarded", replicas).await?;
+        seen.until("the budget spares half of the pods", |seen| {
+            let budget = seen.one::<PodDisruptionBudget>("default", "guarded")?;
+            let status = &budget["status"];
+            (status["currentHealthy"] == replicas && status["disruptionsAllowed"] == replicas / 2)
+                .then_some(())
+        })
+        .await?;
+    }
+    let how = Delete { propagation: "Background", ..Delete::default() };
+    seen.client.delete::<ReplicationController>("default", "guarded", how).await?;
+    seen.ready_pods("guarded", 0).await.map(drop)
+}
+
+/// A CronJob has missed some years, so that nobody waits for a full minute, and makes up for one.
+async fn schedule(seen: &Seen) -> anyhow::Result<()> {
+    let mut job = set("yearly", &json!({"selector": null}));
+    job["spec"]["template"]["spec"]["restartPolicy"] = "Never".into();
+    let spec = json!({"schedule": "0 0 1 1 *", "jobTemplate": {"spec": job["spec"]}});
+    seen.create::<CronJob>(object("yearly", &spec)).await?;
+    let long_ago = Patch::Merge(json!({"status": {"lastScheduleTime": "2020-01-01T00:00:00Z"}}));
+    seen.client.patch::<CronJob>("default", "yearly", "status", long_ago).await?;
+    seen.until("the CronJob has had one Job, and knows of its end", |seen| {
+        let (cron, mut jobs) = (seen.one::<CronJob>("default", "yearly")?, seen.all::<Job>());
+        jobs.retain(|job| job["metadata"]["ownerReferences"][0]["name"] == "yearly");
+        let status = &cron["status"];
+        (jobs.len() == 1
+            && status["lastSuccessfulTime"].is_string()
+            && status["active"][0].is_null())
+        .then_some(())
+    })
+    .await
+}
+
+/// Claims compete for as many volumes, all alike.
+async fn volumes(seen: &Seen) -> anyhow::Result<()> {
+    let names = Vec::from_iter((0..COUNT).map(|nth| format!("data-{nth}")));
+    let (modes, size) = (["ReadWriteOnce"], json!({"storage": "1Gi"}));
+    for name in &names {
+        let spec = json!({"storageClassName": "static", "accessModes": modes, "resources": {"requests": size}});
+        seen.create::<PersistentVolumeClaim>(object(name, &spec)).await?;
+        let spec = json!({"storageClassName": "static", "accessModes": modes, "capacity": size, "hostPath": {"path": "/data"}});
+        seen.create::<PersistentVolume>(json!({"metadata": {"name": name}, "spec": spec})).await?;
+    }
+    seen.until("each claim has a volume of its own", |seen| {
+        names.iter().try_for_each(|name| {
+            let claim = seen.one::<PersistentVolumeClaim>("default", name)?;
+            let volume = seen.one::<PersistentVolume>("", claim["spec"]["volumeName"].as_str()?)?;
+            let is_own = volume["spec"]["claimRef"]["uid"] == claim["metadata"]["uid"];
+            (is_own && claim["status"]["phase"] == "Bound").then_some(())
+        })
+    })
+    .await?;
+    for name in &names {
+        seen.client.delete::<PersistentVolumeClaim>("default", name, Delete::default()).await?;
+    }
+    seen.until("the claims are gone and their volumes released", |seen| {
+        let mut volumes = seen.all::<PersistentVolume>();
+        volumes.retain(|volume| volume["status"]["phase"] == "Released");
+        (volumes.len() == COUNT && seen.all::<PersistentVolumeClaim>().is_empty()).then_some(())
+    })
+    .await
+}
+
+fn object(name: &str, spec: &Value) -> Value {
+    json!({"metadata": {"name": name, "namespace": "default"}, "spec": spec})
 }
