@@ -32,3 +32,16 @@ pub mod statefulset;
 pub mod tokens;
 pub mod ttl;
 pub mod volumes;
+
+/// An object after a merge patch.
+#[cfg(test)]
+fn merged<T: serde::Serialize + serde::de::DeserializeOwned>(
+    object: &T,
+    change: &serde_json::Value,
+) -> T {
+    let tree =
+        |value: &serde_json::Value| api::codec::json::parse(value.to_string().as_bytes()).unwrap();
+    let mut object = tree(&serde_json::json!(object));
+    api::patch::merge::apply(&mut object, tree(change));
+    serde_json::from_slice(&object.to_bytes()).unwrap()
+}

@@ -23,7 +23,7 @@ mod metrics;
 mod pace;
 mod replicas;
 
-use metrics::{Failed, Target};
+use metrics::{Failed, Said, Target};
 use pace::{Bound, History, Paced};
 use replicas::Tolerance;
 
@@ -278,45 +278,11 @@ impl Turn<'_> {
             now: self.ctx.clock.now(),
             path_of: &|version, kind| self.kinds.of(version, kind).map(ToString::to_string),
         };
-        let (mut most, mut first): (Option<(i64, String)>, Option<Failed>) = (None, None);
-        let (mut invalid, metrics) = (0, spec.metrics.as_deref().unwrap_or_default());
-        for metric in metrics {
-            match target.ask(metric).await {
-                Ok(said) => {
-                    report.metrics.push(said.status);
-                    if most.as_ref().is_none_or(|(asked, _)| said.asked > *asked) {
-                        most = Some((said.asked, said.name));
-                    }
-                }
-                Err(failed) => {
-                    // Its place stays, so that others are found at theirs.
-                    report.metrics.push(json!({"type": ""}));
-                    report.warn(failed.reason, failed.message.clone());
-                    invalid += 1;
-                    first.get_or_insert(failed);
-                }
-            }
+        let mut answers = Vec::new();
+        for metric in spec.metrics.as_deref().unwrap_or_default() {
+            answers.push(target.ask(metric).await);
         }
-        // With a metric unknown, less than there is would be a guess.
-        let guess = most.as_ref().is_none_or(|(asked, _)| *asked < scale.wanted);
-        if let Some(first) = first.filter(|_| guess) {
-            let message =
-                format!("the HPA was unable to compute the replica count: {}", first.message);
-            report.set("ScalingActive", false, first.reason, &message);
-            return Err(format!(
-                "invalid metrics ({invalid} invalid out of {}), first error is: {}",
-                metrics.len(),
-                first.whole
-            ));
-        }
-        let Some((asked, name)) = most else { return Ok((None, String::new())) };
-        let message =
-            format!("the HPA was able to successfully calculate a replica count from {name}");
-        report.set("ScalingActive", true, "ValidMetricFound", &message);
-        let above = asked > scale.wanted;
-        let why =
-            if above { format!("{name} above target") } else { "All metrics below target".into() };
-        Ok((Some(asked), why))
+        report.weigh(answers)
     }
 
     /// The pods of a scale; no other autoscaler may look at them.
@@ -428,6 +394,48 @@ impl<'a> Report<'a> {
         }
     }
 
+    /// What the answers for all metrics come to: the most that one asks for.
+    fn weigh(&mut self, answers: Vec<Result<Said, Failed>>) -> Result<Wanted, String> {
+        let (mut most, mut first): (Option<(i64, String)>, Option<Failed>) = (None, None);
+        let (mut invalid, all) = (0, answers.len());
+        for answer in answers {
+            match answer {
+                Ok(said) => {
+                    self.metrics.push(said.status);
+                    if most.as_ref().is_none_or(|(asked, _)| said.asked > *asked) {
+                        most = Some((said.asked, said.name));
+                    }
+                }
+                Err(failed) => {
+                    // Its place stays, so that others are found at theirs.
+                    self.metrics.push(json!({"type": ""}));
+                    self.warn(failed.reason, failed.message.clone());
+                    invalid += 1;
+                    first.get_or_insert(failed);
+                }
+            }
+        }
+        // With a metric unknown, less than there is would be a guess.
+        let guess = most.as_ref().is_none_or(|(asked, _)| *asked < self.current);
+        if let Some(first) = first.filter(|_| guess) {
+            let message =
+                format!("the HPA was unable to compute the replica count: {}", first.message);
+            self.set("ScalingActive", false, first.reason, &message);
+            return Err(format!(
+                "invalid metrics ({invalid} invalid out of {all}), first error is: {}",
+                first.whole
+            ));
+        }
+        let Some((asked, name)) = most else { return Ok((None, String::new())) };
+        let message =
+            format!("the HPA was able to successfully calculate a replica count from {name}");
+        self.set("ScalingActive", true, "ValidMetricFound", &message);
+        let above = asked > self.current;
+        let why =
+            if above { format!("{name} above target") } else { "All metrics below target".into() };
+        Ok((Some(asked), why))
+    }
+
     fn paced(&mut self, paced: &Paced) {
         let Bound { reason, message } = paced.able;
         self.set("AbleToScale", true, reason, message);
@@ -480,5 +488,22 @@ mod tests {
         let tolerance = tolerance(&HorizontalPodAutoscalerSpec { behavior, ..Default::default() });
         let asked = [80, 95, 140, 160].map(|value| replicas::by_share(value, 1, 100, tolerance).0);
         assert_eq!(asked, [80, 100, 100, 160]);
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn the_highest_metric_counts_and_is_written_down_once(all in proptest::array::uniform3(0..9_i64), current in 0..9_i64) {
+            let plan = |scaler: &HorizontalPodAutoscaler, second: i64| {
+                let mut report = Report::of(scaler, Timestamp::from_second(second).unwrap());
+                report.current = current;
+                let answers = all.map(|asked| Ok(Said { asked, name: String::new(), status: json!({"type": "Pods"}) }));
+                assert_eq!(report.weigh(Vec::from(answers)).unwrap().0, all.into_iter().max());
+                report.plan()
+            };
+            let scaler = HorizontalPodAutoscaler::default();
+            let first = plan(&scaler, 1);
+            let client::act::Op::Status { patch, .. } = &first.actions[0].op else { panic!("a status") };
+            assert!(plan(&crate::controllers::merged(&scaler, patch), 2).is_empty());
+        }
     }
 }

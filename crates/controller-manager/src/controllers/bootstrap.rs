@@ -233,6 +233,25 @@ mod tests {
 
     proptest::proptest! {
         #[test]
+        fn one_patch_leaves_just_the_signatures_that_are_due(states: [(bool, bool); 3]) {
+            let (mut data, mut tokens) = (json!({KUBECONFIG: "x"}), Vec::new());
+            for (id, (signs, has_signed)) in ["aaaaaa", "bbbbbb", "cccccc"].into_iter().zip(states) {
+                tokens.extend(signs.then(|| token(id, &[("usage-bootstrap-signing", "true")])));
+                if has_signed {
+                    data[format!("{SIGNATURE}{id}")] = json!("stale");
+                }
+            }
+            let mut info: ConfigMap = serde_json::from_value(json!({"data": data})).unwrap();
+            let plan = |info: &ConfigMap| BootstrapSigner::reconcile(&(Arc::new(info.clone()), tokens.clone()), now());
+            for action in plan(&info).actions {
+                let client::act::Op::Patch { patch: client::Patch::Merge(change), .. } = action.op else { panic!("a merge") };
+                info = crate::controllers::merged(&info, &change);
+            }
+            assert!(plan(&info).is_empty());
+            assert_eq!(info.data.unwrap().len(), 1 + tokens.len());
+        }
+
+        #[test]
         fn a_token_signs_for_just_as_long_as_it_is_kept(seconds in -50..50_i64) {
             let end = (now() + jiff::SignedDuration::from_secs(seconds)).to_string();
             let token = token("abcdef", &[("usage-bootstrap-signing", "true"), ("expiration", end.as_str())]);

@@ -296,18 +296,23 @@ async fn approve_one(
     if answer["status"]["allowed"] != true {
         return Ok(true);
     }
+    let change = approval(request, asked, now);
+    let name = request.metadata.name.as_deref().unwrap_or_default();
+    client.patch::<CertificateSigningRequest>("", name, "approval", Patch::Merge(change)).await?;
+    Ok(true)
+}
+
+/// The patch that approves a request.
+fn approval(request: &CertificateSigningRequest, asked: &Asked<'_>, now: Timestamp) -> Value {
     let at = now.strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
     let held = request.status.as_ref().and_then(|s| s.conditions.as_ref());
     let mut conditions: Vec<Value> = held.into_iter().flatten().map(|c| json!(c)).collect();
     conditions.push(json!({"type": "Approved", "status": "True", "reason": "AutoApproved",
         "message": asked.message, "lastUpdateTime": at, "lastTransitionTime": at}));
-    let change = json!({
+    json!({
         "metadata": {"resourceVersion": request.metadata.resource_version},
         "status": {"conditions": conditions},
-    });
-    let name = request.metadata.name.as_deref().unwrap_or_default();
-    client.patch::<CertificateSigningRequest>("", name, "approval", Patch::Merge(change)).await?;
-    Ok(true)
+    })
 }
 
 #[cfg(test)]
@@ -405,6 +410,16 @@ mod tests {
     }
 
     proptest::proptest! {
+        #[test]
+        fn a_request_is_approved_once_and_keeps_its_other_conditions(others in 0..3_usize) {
+            let conditions = vec![json!({"type": "Other", "status": "True"}); others];
+            let before = request(KUBELET_CLIENT, &NODE_USAGES, json!(conditions));
+            let change = approval(&before, &permission(&before).unwrap(), Timestamp::UNIX_EPOCH);
+            let after = crate::controllers::merged(&*before, &change);
+            assert!(permission(&after).is_none());
+            assert_eq!(after.status.unwrap().conditions.unwrap().len(), others + 1);
+        }
+
         #[test]
         fn an_address_is_approved_only_for_its_one_holder(holds: [bool; 3]) {
             let names = ["a", "b", "c"];

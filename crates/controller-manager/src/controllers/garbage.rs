@@ -815,10 +815,18 @@ mod tests {
             graph.dirty.clear();
             named(deleted).for_each(|name| graph.remove(name));
             while let Some(uid) = graph.dirty.pop_first() {
-                if let [Step::Delete { .. }] = graph.decide(&uid)[..] {
-                    graph.remove(&uid);
+                match graph.decide(&uid).pop() {
+                    Some(Step::Delete { .. }) => graph.remove(&uid),
+                    Some(Step::Disown { owners, .. }) => {
+                        let mut node = graph.nodes[&uid].clone();
+                        node.owners.retain(|owner| !owners.contains(&owner.uid));
+                        graph.put(&uid, node);
+                    }
+                    _ => {}
                 }
+                assert!(graph.decide(&uid).is_empty(), "one round is enough");
             }
+            assert!(names.iter().all(|name| graph.decide(name).is_empty()));
             let follow = |gone: u8, at: usize| gone | u8::from(owners[at] != 0 && owners[at] & !gone == 0) << at;
             let gone = (0..6).cycle().take(36).fold(deleted, follow);
             assert_eq!(BTreeSet::from_iter(graph.nodes.keys().map(String::as_str)), BTreeSet::from_iter(named(!gone)));

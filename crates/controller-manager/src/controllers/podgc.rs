@@ -245,6 +245,19 @@ mod tests {
 
     proptest::proptest! {
         #[test]
+        fn one_round_collects_all_there_is_to_collect(kinds: Vec<[bool; 3]>, most: u8) {
+            let rows = kinds.iter().enumerate().map(|(nth, &[lost, ended, leaving])| {
+                let (node, phase) = (lost.then_some("lost"), ended.then_some("Failed"));
+                json!([nth.to_string(), node, phase, T, leaving.then_some(T)])
+            });
+            let (mut pods, gone) = (pods(rows.collect()), BTreeSet::from(["lost".to_owned()]));
+            let round = |pods: &[Arc<Pod>]| lines(&collect(pods, &[], &gone, usize::from(most / 32), Timestamp::UNIX_EPOCH));
+            let first = round(&pods);
+            pods.retain(|pod| !first.contains(&Action::delete(&**pod).to_string()));
+            assert!(round(&pods).is_empty());
+        }
+
+        #[test]
         fn of_a_node_that_is_there_only_the_surplus_of_ended_pods_goes(ended: Vec<bool>, most: u8) {
             let most = usize::from(most / 8);
             let phases = ended.iter().map(|ended| if *ended { "Failed" } else { "Running" });

@@ -18,6 +18,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
+use wire::apiserver::Object;
 
 use crate::pods::is_ended;
 
@@ -109,9 +110,7 @@ async fn count(client: &Client, quota: &ResourceQuota) -> Result<(), client::Err
     let name = quota.metadata.name.as_deref().unwrap_or_default();
     let mut fresh: ResourceQuota = client.get(namespace, name).await?;
     let hard = fresh.spec.as_ref().and_then(|s| s.hard.clone()).unwrap_or_default();
-    let tree = tree(&fresh);
-    let mut sum: Usage =
-        hard.keys().map(|name| (name.clone(), api::quantity::Quantity::ZERO)).collect();
+    let mut listed = Vec::new();
     let kinds: BTreeSet<(&str, &str)> = hard.keys().map(|name| counted(name)).collect();
     let rows = client.resources().await?;
     for (group, plural) in kinds {
@@ -121,7 +120,25 @@ async fn count(client: &Client, quota: &ResourceQuota) -> Result<(), client::Err
         };
         let kind = Kind { group: row.group, version: row.version, resource: row.resource };
         let scope = Scope { namespace: namespace.to_owned(), ..Scope::default() };
-        for object in client.list_raw(&kind, &scope).await?.0 {
+        listed.push((group, plural, client.list_raw(&kind, &scope).await?.0));
+    }
+    let Some(status) = reconcile(&fresh, &listed) else { return Ok(()) };
+    fresh.status = Some(status);
+    client.update(&fresh, "status").await?;
+    Ok(())
+}
+
+/// The status that follows from the objects of each group and resource; none if the quota has it.
+fn reconcile(
+    quota: &ResourceQuota,
+    listed: &[(&str, &str, Vec<Object>)],
+) -> Option<ResourceQuotaStatus> {
+    let hard = quota.spec.as_ref().and_then(|s| s.hard.clone()).unwrap_or_default();
+    let tree = tree(quota);
+    let mut sum: Usage =
+        hard.keys().map(|name| (name.clone(), api::quantity::Quantity::ZERO)).collect();
+    for (group, plural, objects) in listed {
+        for object in objects {
             let Ok(object) = api::codec::json::parse(&object.json) else { continue };
             if covers(&tree, plural, &object) {
                 add(&mut sum, &usage(group, plural, &object));
@@ -131,12 +148,7 @@ async fn count(client: &Client, quota: &ResourceQuota) -> Result<(), client::Err
     let used = sum.into_iter().map(|(name, q)| (name, Quantity(q.to_string()))).collect();
     let limits = !hard.is_empty();
     let status = ResourceQuotaStatus { hard: limits.then_some(hard), used: limits.then_some(used) };
-    if fresh.status.as_ref() == Some(&status) {
-        return Ok(());
-    }
-    fresh.status = Some(status);
-    client.update(&fresh, "status").await?;
-    Ok(())
+    (quota.status.as_ref() != Some(&status)).then_some(status)
 }
 
 fn tree(quota: &ResourceQuota) -> Value {
@@ -168,6 +180,16 @@ mod tests {
     }
 
     proptest::proptest! {
+        #[test]
+        fn one_write_corrects_whatever_a_status_says(pods in 0..9_usize, said in 0..9_usize) {
+            let quota = serde_json::json!({"spec": {"hard": {"pods": "5"}}, "status": {"used": {"pods": said.to_string()}}});
+            let mut quota: ResourceQuota = serde_json::from_value(quota).unwrap();
+            let listed = [("", "pods", vec![Object { json: "{}".into(), ..Object::default() }; pods])];
+            quota.status = reconcile(&quota, &listed);
+            assert_eq!(serde_json::json!(quota.status)["used"]["pods"], pods.to_string());
+            assert_eq!(reconcile(&quota, &listed), None);
+        }
+
         #[test]
         fn pods_that_have_not_ended_add_up(pods: Vec<(u16, bool)>) {
             let mut sum = Usage::from([("cpu".to_owned(), api::quantity::Quantity::ZERO)]);

@@ -16,7 +16,7 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec};
 use k8s_openapi::api::core::v1::{Pod, Secret, ServiceAccount};
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use super::serviceaccount::authority;
@@ -144,8 +144,7 @@ async fn look(
         }
         (Step::Invalidate | Step::Purge, _) if is_mounted(client, &key).await? => Ok(()),
         (Step::Invalidate, _) => {
-            let labels = json!({INVALID_SINCE: now.strftime("%F").to_string()});
-            let change = json!({"metadata": {"resourceVersion": secret.metadata.resource_version, "labels": labels}});
+            let change = invalidation(secret, now);
             client
                 .patch::<Secret>(&key.namespace, &key.name, "", Patch::Merge(change))
                 .await
@@ -185,10 +184,17 @@ async fn fill(
     let of = Key::of(&account.metadata);
     let reply: TokenRequest = client.post::<ServiceAccount, _, _>(&of, "token", &request).await?;
     let token = reply.status.and_then(|status| status.token).unwrap_or_default();
+    let change = filling(secret, account, &token);
+    client.patch::<Secret>(&key.namespace, &key.name, "", Patch::Merge(change)).await.map(drop)
+}
+
+/// The patch of [`Step::Fill`].
+fn filling(secret: &Secret, account: &ServiceAccount, token: &str) -> Value {
+    let meta = &secret.metadata;
     // Whoever uses the token that it has must find it there again.
     let issued = annotation(secret, UID) == account.metadata.uid.as_deref();
     let token = entry(secret, "token").filter(|_| issued).unwrap_or(token.as_bytes());
-    let change = json!({
+    json!({
         "metadata": {
             "uid": meta.uid,
             "resourceVersion": meta.resource_version,
@@ -196,17 +202,20 @@ async fn fill(
         },
         "data": {
             "token": ByteString(token.to_vec()),
-            "namespace": ByteString(key.namespace.clone().into_bytes()),
+            "namespace": ByteString(Key::of(meta).namespace.into_bytes()),
             "ca.crt": ByteString(authority().into()),
         },
-    });
-    client.patch::<Secret>(&key.namespace, &key.name, "", Patch::Merge(change)).await.map(drop)
+    })
+}
+
+/// The patch of [`Step::Invalidate`].
+fn invalidation(secret: &Secret, now: Timestamp) -> Value {
+    let labels = json!({INVALID_SINCE: now.strftime("%F").to_string()});
+    json!({"metadata": {"resourceVersion": secret.metadata.resource_version, "labels": labels}})
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::Value;
-
     use super::*;
 
     #[test]
@@ -257,6 +266,25 @@ mod tests {
     }
 
     proptest::proptest! {
+        #[test]
+        fn a_secret_settles_in_two_rounds_and_keeps_a_token_that_was_issued(issued: bool, old: bool) {
+            let (uid, created) = (if issued { "1" } else { "" }, old.then_some("2020-01-01T00:00:00Z"));
+            let meta = json!({"name": "s", "namespace": "ns", "annotations": {UID: uid}, "creationTimestamp": created});
+            let mut secret: Secret = serde_json::from_value(json!({"metadata": meta, "data": {"token": "eA=="}})).unwrap();
+            let account: ServiceAccount = serde_json::from_value(json!({"metadata": {"uid": "1"}, "secrets": [{"name": "s"}]})).unwrap();
+            let now: Timestamp = "2030-01-01T00:00:00Z".parse().unwrap();
+            for _ in 0..2 {
+                let change = match decide(&secret, Some(&account), now) {
+                    Step::Fill => filling(&secret, &account, "y"),
+                    Step::Invalidate => invalidation(&secret, now),
+                    _ => break,
+                };
+                secret = crate::controllers::merged(&secret, &change);
+            }
+            assert_eq!(decide(&secret, Some(&account), now), Step::Nothing);
+            assert_eq!(entry(&secret, "token") == Some("x".as_bytes()), issued);
+        }
+
         #[test]
         fn a_token_is_purged_only_when_long_unused_and_long_invalid(used in 2026..2031_i32, invalid in 2026..2031_i32) {
             let day = |year: i32| format!("{year}-06-01");
