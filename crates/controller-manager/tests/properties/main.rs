@@ -2,9 +2,10 @@
 //! the middle of a plan.
 //!
 //! For all of them: they write nothing invalid, they come to rest, and none has work left that it was not woken for. What else holds
-//! is said by each [`property::Property`].
+//! is said by each [`property::Property`]. In half of the histories each decision is also checked for [`convergence`].
 #![allow(clippy::unwrap_used)] // a test as a whole
 
+mod convergence;
 mod plumbing;
 mod property;
 mod workloads;

@@ -7,9 +7,10 @@ use parking_lot::Mutex;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
+use crate::convergence::converge;
 use crate::world::World;
 
-/// Decisions within which controllers come to rest.
+/// Decisions within which all controllers and nodes together come to rest.
 const DECISIONS_MAX: usize = 2000;
 const CASES: u32 = 24;
 
@@ -82,12 +83,12 @@ impl Property {
             max_shrink_iters: 400,
             ..ProptestConfig::with_cases(CASES)
         };
-        proptest!(config, |(steps in steps())| acted.lock().extend(self.run(&steps).acted));
+        proptest!(config, |(steps in steps(), undisturbed in any::<bool>())| acted.lock().extend(self.run(&steps, undisturbed).acted));
         self.of.iter().for_each(|name| assert!(acted.lock().contains(name), "{name} never acts"));
     }
 
-    fn run(&self, steps: &[Step]) -> World {
-        let mut world = World::new();
+    fn run(&self, steps: &[Step], undisturbed: bool) -> World {
+        let mut world = World::new(undisturbed);
         for name in ["a", "b"] {
             world.write("nodes", name, &node("True"));
         }
@@ -133,9 +134,19 @@ impl Property {
     }
 
     fn decide(&self, world: &mut World, who: usize, actions_max: usize) -> bool {
-        let decided = world.decide(who, actions_max);
+        let work = world.take(who);
+        match &work {
+            Some(work) if world.undisturbed && actions_max == usize::MAX => {
+                converge(world, work, self.always)
+            }
+            Some(work) => {
+                let plan = world.plan(work);
+                world.carry_out(work, plan, actions_max);
+            }
+            None => {}
+        }
         (self.always)(world);
-        decided
+        work.is_some()
     }
 }
 

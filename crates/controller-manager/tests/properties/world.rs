@@ -9,7 +9,7 @@ use api::catalog::{Catalog, Resource};
 use api::object::Value as Tree;
 use api::{patch, rules, strategy};
 use client::act::Op;
-use client::{Cache, Client, Key, Patch};
+use client::{Cache, Client, Key, Patch, Plan};
 use controller_manager::CONTROLLERS;
 use controller_manager::controllers::nodes::Pulses;
 use daemon::Clock;
@@ -17,10 +17,12 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use wire::apiserver::{Object, WatchEvent, watch_event::Type};
 
+use crate::property::{is_leaving, text};
+
 static CATALOG: LazyLock<Catalog> = LazyLock::new(Catalog::builtin);
 
 /// A controller by its number, and a key of it.
-type Work = (usize, Key);
+pub(crate) type Work = (usize, Key);
 
 pub(crate) struct World {
     /// By resource and name: there is one namespace.
@@ -30,6 +32,8 @@ pub(crate) struct World {
     clock: Clock,
     woken: Arc<Mutex<BTreeSet<Work>>>,
     later: BTreeSet<(Duration, Work)>,
+    /// Whether who decides goes on undisturbed until its plan is empty.
+    pub(crate) undisturbed: bool,
     /// Controllers that have done something.
     pub(crate) acted: BTreeSet<&'static str>,
 }
@@ -43,7 +47,7 @@ fn tree(value: &Value) -> Tree {
 }
 
 impl World {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(undisturbed: bool) -> Self {
         let unused = Client::new(testkit::fake_api::FakeApi::new().channel(), "test");
         let cache = controller_manager::kinds(&unused).fixed();
         let clock = Clock::manual("2030-01-01T00:00:00Z".parse().unwrap());
@@ -54,7 +58,7 @@ impl World {
             controller.listen(&cache, move |_, key| woken.lock().extend([(number, key)]));
         }
         let (objects, later, acted) = Default::default();
-        Self { objects, revision: 0, cache, clock, woken, later, acted }
+        Self { objects, revision: 0, cache, clock, woken, later, undisturbed, acted }
     }
 
     pub(crate) fn all(&self, resource: &str) -> Vec<&Value> {
@@ -158,27 +162,40 @@ impl World {
         }
     }
 
-    /// One of those who were woken decides, and is killed after `actions_max`. False if nobody was.
-    pub(crate) fn decide(&mut self, which: usize, actions_max: usize) -> bool {
+    /// Takes one of those who were woken.
+    pub(crate) fn take(&self, which: usize) -> Option<Work> {
         let mut woken = self.woken.lock();
-        let Some(work) = woken.iter().nth(which % woken.len().max(1)).cloned() else {
-            return false;
-        };
-        woken.remove(&work);
-        drop(woken);
+        let work = woken.iter().nth(which % woken.len().max(1)).cloned()?;
+        woken.take(&work)
+    }
+
+    pub(crate) fn plan(&self, (number, key): &Work) -> Plan {
+        (CONTROLLERS[*number].decide)(&self.cache, key, None, self.clock.now()).unwrap_or_default()
+    }
+
+    /// The objects that are not leaving, by uid. Without statuses: those only report.
+    pub(crate) fn snapshot(&self) -> Value {
+        let mut all = json!({});
+        for one in self.objects.values().filter(|one| !is_leaving(one)) {
+            let uid = text(&one["metadata"]["uid"]);
+            all[uid] = one.clone();
+            all[uid]["status"] = Value::Null;
+        }
+        all
+    }
+
+    /// A controller carries out its plan, and is killed after `actions_max`.
+    pub(crate) fn carry_out(&mut self, work: &Work, plan: Plan, actions_max: usize) {
         let controller = &CONTROLLERS[work.0];
-        let plan =
-            (controller.decide)(&self.cache, &work.1, None, self.clock.now()).unwrap_or_default();
         self.later
             .extend(plan.requeue_after.map(|wait| (self.clock.monotonic() + wait, work.clone())));
         for (nth, action) in plan.actions.into_iter().enumerate() {
             self.acted.insert(controller.name);
             if nth >= actions_max || !self.act(action.op) {
-                self.woken.lock().insert(work);
+                self.woken.lock().insert(work.clone());
                 break;
             }
         }
-        true
     }
 
     /// False for a conflict. What the API server would find invalid is a fault.
