@@ -82,10 +82,18 @@ impl Controller for RootCas {
     }
 
     fn reconcile((key, present, certificate): &Self::Seen, _: Timestamp) -> Plan {
-        let data = json!({"ca.crt": certificate});
+        let mut data = json!({"ca.crt": certificate});
         match present {
             Some(map) if json!(map.data) == data => Plan::new(),
-            Some(map) => Plan::new().push(Action::merge(&**map, json!({ "data": data }))),
+            Some(map) => {
+                // A merge leaves the keys that it does not name.
+                for (other, _) in
+                    map.data.iter().flatten().filter(|(name, _)| name.as_str() != "ca.crt")
+                {
+                    data[other] = serde_json::Value::Null;
+                }
+                Plan::new().push(Action::merge(&**map, json!({ "data": data })))
+            }
             None => {
                 let mut map = ConfigMap::default();
                 map.metadata.name = Some(ROOT_CA.into());

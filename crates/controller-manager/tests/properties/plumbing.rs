@@ -327,6 +327,7 @@ fn namespaces_roles_and_policies_get_back_what_is_taken_from_them() {
             ("serviceaccounts/default", Value::Null),
             ("configmaps/kube-root-ca.crt", Value::Null),
             ("configmaps/kube-root-ca.crt", json!({"data": {"ca.crt": "other"}})),
+            ("configmaps/kube-root-ca.crt", json!({"data": {"more": "x"}})),
             ("clusterroles/part", rules("put")),
             ("clusterroles/part", Value::Null),
             ("clusterroles/whole", json!({"rules": null})),
