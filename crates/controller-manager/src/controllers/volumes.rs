@@ -447,7 +447,8 @@ fn set_phase(volume: &PersistentVolume, phase: &str, message: &str) -> Plan {
 fn other_taken(volume: &PersistentVolume) -> Plan {
     let annotations = volume.metadata.annotations.clone().unwrap_or_default();
     if annotation(&annotations, PROVISIONED_BY) == Some(PROVISIONER) {
-        return Plan::new().push(Action::delete(volume));
+        let is_live = volume.metadata.deletion_timestamp.is_none();
+        return Plan::new().maybe(is_live.then(|| Action::delete(volume)));
     }
     let policy = volume.spec.as_ref().and_then(|s| s.persistent_volume_reclaim_policy.as_deref());
     if annotations.contains_key(PROVISIONED_BY) && policy == Some("Delete") {

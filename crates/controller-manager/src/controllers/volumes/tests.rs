@@ -204,3 +204,15 @@ fn our_released_volumes_are_deleted_after_a_moment() {
     );
     assert!(reclaim(&of("Released", "Retain"), None, "2026-01-01T01:00:00Z").is_empty());
 }
+
+#[test]
+fn our_volume_provisioned_in_vain_is_deleted_once() {
+    for (deleted, actions) in [(None, 1), (Some(T), 0)] {
+        let more = json!({
+            "metadata": {"annotations": {PROVISIONED_BY: PROVISIONER}, "deletionTimestamp": deleted},
+            "spec": {"claimRef": {"name": "c", "namespace": "ns", "uid": "u"}},
+        });
+        let elsewhere = claim(&json!({"spec": {"volumeName": "w"}}));
+        assert_eq!(reclaim(&volume("v", "1Gi", &more), Some(elsewhere), T).len(), actions);
+    }
+}
