@@ -36,6 +36,9 @@ const IS_DEFAULT: &str = "storageclass.kubernetes.io/is-default-class";
 const STATIC: &str = "kubernetes.io/no-provisioner";
 /// How long a volume is let go before it is deleted: claims and volumes are seen by two watches.
 const RELEASED_FOR: Duration = Duration::from_secs(5);
+/// Between attempts to create the storage class.
+const RETRY_FIRST: Duration = Duration::from_millis(200);
+const RETRY_MOST: Duration = Duration::from_secs(30);
 
 static BASE: RwLock<String> = RwLock::new(String::new());
 
@@ -67,9 +70,24 @@ pub async fn create_class(client: Client, cache: Cache) {
         return;
     }
     cache.synced().await;
-    let classes = cache.list::<StorageClass>();
+    let mut backoff = daemon::Backoff::new(RETRY_FIRST, RETRY_MOST);
+    while let Some(class) = missing_class(&cache.list::<StorageClass>()) {
+        match client.create(&class).await {
+            Ok(_) => {
+                tracing::info!("storage class local-path created");
+                return;
+            }
+            Err(error) if error.is_already_exists() => return,
+            Err(error) => tracing::warn!(%error, "the storage class local-path was not created"),
+        }
+        tokio::time::sleep(backoff.delay()).await;
+    }
+}
+
+/// The class to create, if none of `classes` has our provisioner.
+fn missing_class(classes: &[Arc<StorageClass>]) -> Option<StorageClass> {
     if classes.iter().any(|class| class.provisioner == PROVISIONER) {
-        return;
+        return None;
     }
     let is_default = if classes.iter().any(|class| is_default(class)) { "false" } else { "true" };
     let class = json!({
@@ -79,12 +97,7 @@ pub async fn create_class(client: Client, cache: Cache) {
         "volumeBindingMode": "WaitForFirstConsumer",
         "allowVolumeExpansion": true,
     });
-    let class: StorageClass = serde_json::from_value(class).expect("a class as written above");
-    match client.create(&class).await {
-        Ok(_) => tracing::info!("storage class local-path created"),
-        Err(error) if error.is_already_exists() => {}
-        Err(error) => tracing::warn!(%error, "the storage class local-path was not created"),
-    }
+    Some(serde_json::from_value(class).expect("a class as written above"))
 }
 
 fn annotation<'a>(of: &'a BTreeMap<String, String>, name: &str) -> Option<&'a str> {
