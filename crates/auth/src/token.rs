@@ -1,6 +1,6 @@
 //! Bearer tokens: service-account tokens (signed JWTs, KEP-1205) and static token files.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
 use aws_lc_rs::encoding::{AsDer, Pkcs8V1Der, PublicKeyX509Der};
@@ -120,11 +120,28 @@ pub struct Signer {
     modulus: Vec<u8>,
     exponent: Vec<u8>,
     /// Tokens whose signature was good: a client shows the same one with each of its requests.
-    signed: Mutex<HashMap<String, Claims>>,
+    signed: Mutex<Verified>,
 }
 
-/// Tokens that are remembered; when there are more, all are forgotten.
-const SIGNED_MAX: usize = 4096;
+/// Tokens that are remembered, at under 1 KiB each.
+const SIGNED_MAX: usize = 16_384;
+
+/// Claims by the SHA-256 of their token.
+#[derive(Default)]
+struct Verified(BTreeMap<Vec<u8>, Claims>);
+
+impl Verified {
+    /// Adds a token, and evicts the one with the next digest if that has expired or room is short. This is a random choice, which
+    /// unlike the least recently used still gives hits when more clients than fit take turns.
+    fn insert(&mut self, digest: Vec<u8>, claims: Claims) {
+        let next = self.0.range(digest.clone()..).next().or_else(|| self.0.first_key_value());
+        let evicted = next.filter(|(_, next)| self.0.len() >= SIGNED_MAX || next.exp <= claims.iat);
+        if let Some(key) = evicted.map(|(key, _)| key.clone()) {
+            self.0.remove(&key);
+        }
+        self.0.insert(digest, claims);
+    }
+}
 
 impl std::fmt::Debug for Signer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -207,10 +224,16 @@ impl Signer {
     /// # Errors
     /// When the token is not ours or not valid now.
     pub fn verify(&self, token: &str, now: i64) -> Result<Claims, TokenError> {
-        let known = self.signed.lock().unwrap_or_else(PoisonError::into_inner).get(token).cloned();
-        let claims = match known {
-            Some(claims) => claims,
-            None => self.check_signature(token)?,
+        let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, token.as_bytes());
+        let digest: &[u8] = digest.as_ref();
+        let signed = || self.signed.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = signed().0.get(digest).cloned();
+        let claims = if let Some(claims) = known {
+            claims
+        } else {
+            let claims = self.check_signature(token)?;
+            signed().insert(digest.to_vec(), claims.clone());
+            claims
         };
         if now >= claims.exp {
             return Err(jsonwebtoken::errors::ErrorKind::ExpiredSignature.into_error());
@@ -228,13 +251,7 @@ impl Signer {
         rules.validate_exp = false;
         rules.validate_nbf = false;
         rules.set_issuer(&[&self.issuer]);
-        let claims = jsonwebtoken::decode::<Claims>(token, &self.decoding, &rules)?.claims;
-        let mut signed = self.signed.lock().unwrap_or_else(PoisonError::into_inner);
-        if signed.len() >= SIGNED_MAX {
-            signed.clear();
-        }
-        signed.insert(token.to_owned(), claims.clone());
-        Ok(claims)
+        Ok(jsonwebtoken::decode::<Claims>(token, &self.decoding, &rules)?.claims)
     }
 
     /// The public key as a JSON Web Key Set, for `/openid/v1/jwks`.
@@ -335,6 +352,18 @@ mod tests {
         assert!(signer.verify(&changed, 50).is_err());
         let other = Signer::load(&Signer::generate_key().unwrap(), "https://issuer").unwrap();
         assert!(other.verify(&token, 50).is_err());
+    }
+
+    #[test]
+    fn verified_tokens_are_evicted_one_at_a_time() {
+        let mut verified = Verified::default();
+        verified.insert(vec![1], claims(0));
+        verified.insert(vec![2], claims(100));
+        assert_eq!(verified.0.len(), 1, "the expired one is gone");
+        for n in 0..=SIGNED_MAX {
+            verified.insert(n.to_le_bytes().to_vec(), claims(100));
+        }
+        assert_eq!(verified.0.len(), SIGNED_MAX);
     }
 
     #[test]
