@@ -143,7 +143,7 @@ async fn connect(
         specs: registry::specs::Specs::default(),
         metrics: metrics::Metrics::new(&ctx.metrics),
         bodies: http::Bodies::default(),
-        swagger: registry::Swagger::default(),
+        documents: registry::documents::Documents::default(),
         readings: registry::usage::Readings::default(),
         aggregate: aggregate::Aggregate::default(),
     });

@@ -9,11 +9,9 @@ use api::catalog::{Catalog, Resource};
 use api::error::ApiError;
 use arc_swap::ArcSwap;
 use auth::User;
-use bytes::Bytes;
 use daemon::Clock;
 use futures::TryFutureExt as _;
 use futures::future::BoxFuture;
-use parking_lot::Mutex;
 
 use crate::hooks;
 use crate::layers::authenticate::Authenticator;
@@ -31,6 +29,7 @@ pub(crate) mod commit;
 pub(crate) mod create;
 pub(crate) mod decode;
 pub(crate) mod delete;
+pub(crate) mod documents;
 mod evict;
 pub(crate) mod forms;
 pub(crate) mod list;
@@ -59,14 +58,10 @@ pub(crate) struct Api {
     pub(crate) specs: specs::Specs,
     pub(crate) metrics: crate::metrics::Metrics,
     pub(crate) bodies: crate::http::Bodies,
-    pub(crate) swagger: Swagger,
+    pub(crate) documents: documents::Documents,
     pub(crate) readings: usage::Readings,
     pub(crate) aggregate: crate::aggregate::Aggregate,
 }
-
-/// What was served last as OpenAPI v2, in JSON and in protobuf, and the catalog that it describes: it is large, and changes
-/// with that only.
-pub(crate) type Swagger = [Mutex<Option<(Arc<Catalog>, Bytes)>>; 2];
 
 /// The store's failure as the client hears of it.
 pub(crate) fn store_error(error: StoreError) -> ApiError {
@@ -166,25 +161,6 @@ pub(crate) fn shelf_key(resource: &Resource, namespace: &str, name: &str) -> Str
 }
 
 impl Api {
-    /// The catalog as one document of OpenAPI v2.
-    pub(crate) fn swagger(&self, protobuf: bool) -> Bytes {
-        let catalog = self.catalog.load_full();
-        let mut kept = self.swagger[usize::from(protobuf)].lock();
-        match &*kept {
-            Some((of, bytes)) if Arc::ptr_eq(of, &catalog) => bytes.clone(),
-            _ => {
-                let bytes = if protobuf {
-                    api::openapi::encoded(&catalog)
-                } else {
-                    api::openapi::swagger(&catalog).to_bytes()
-                };
-                let bytes = Bytes::from(bytes);
-                *kept = Some((catalog, bytes.clone()));
-                bytes
-            }
-        }
-    }
-
     /// Authorizes a request and runs it.
     ///
     /// # Errors

@@ -58,7 +58,19 @@ pub(crate) fn answer(
     let catalog = api.catalog.load();
     let form = negotiate::accept(accept, false).map(|accepted| accepted.form);
     if let (Ok(Form::Discovery { beta }), Target::Groups { legacy }) = (form, target) {
-        return Ok(aggregated(&catalog, &api.aggregate.all(), *legacy, beta));
+        let content = if beta {
+            "application/json;g=apidiscovery.k8s.io;v=v2beta1;as=APIGroupDiscoveryList"
+        } else {
+            "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList"
+        };
+        let (name, remote) =
+            (format!("discovery legacy={legacy} beta={beta}"), api.aggregate.all());
+        let build = || aggregated(&catalog, &remote, *legacy, beta);
+        return Ok(full(
+            StatusCode::OK,
+            content,
+            api.documents.get(&name, &catalog, &remote, build),
+        ));
     }
     let format = negotiate::plain(accept)?;
     let groups = groups(&catalog, &api.aggregate.all());
@@ -185,12 +197,7 @@ fn storage_version_hash(stored: &str) -> String {
     base64::engine::general_purpose::STANDARD.encode(&Sha256::digest(stored)[..8])
 }
 
-fn aggregated(
-    catalog: &api::Catalog,
-    remote: &[Arc<Served>],
-    legacy: bool,
-    beta: bool,
-) -> HttpResponse {
+fn aggregated(catalog: &api::Catalog, remote: &[Arc<Served>], legacy: bool, beta: bool) -> Vec<u8> {
     let version = if beta { "v2beta1" } else { "v2" };
     let groups = groups(catalog, remote);
     let groups = groups.iter().filter(|g| g.name.is_empty() == legacy);
@@ -237,12 +244,7 @@ fn aggregated(
         ("metadata", object(&[])),
         ("items", Value::Array(items.collect())),
     ]);
-    let content = if beta {
-        "application/json;g=apidiscovery.k8s.io;v=v2beta1;as=APIGroupDiscoveryList"
-    } else {
-        "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList"
-    };
-    full(StatusCode::OK, content, value.to_bytes())
+    value.to_bytes()
 }
 
 /// What is listed in the plain form, in the aggregated one. Kinds are of this group and version where they say nothing else.
@@ -306,11 +308,11 @@ pub(crate) fn other(
     if let Some(response) = health(ctx, path, &query) {
         return Ok(response);
     }
+    let catalog = api.catalog.load_full();
     Ok(match path {
-        "" => reply(&object(&[("paths", texts(&paths(&api.catalog.load())))]), Format::Json),
+        "" => reply(&object(&[("paths", texts(&paths(&catalog)))]), Format::Json),
         "/version" => reply(&version(), Format::Json),
         "/metrics" => {
-            let catalog = api.catalog.load();
             for row in catalog.all().iter().filter(|row| row.stored) {
                 let objects = api.shelf(row).len();
                 api.metrics.stored(row.resource_name().to_string(), objects);
@@ -331,18 +333,35 @@ pub(crate) fn other(
             });
             reply(&configuration, Format::Json)
         }
+        _ => openapi(api, &catalog, path, accept).unwrap_or_else(missing),
+    })
+}
+
+/// The OpenAPI document at `path`, if there is one.
+fn openapi(
+    api: &Api,
+    catalog: &Arc<api::Catalog>,
+    path: &str,
+    accept: Option<&str>,
+) -> Option<HttpResponse> {
+    let json = |name: &str, build: &dyn Fn() -> Value| {
+        let bytes = api.documents.get(name, catalog, &[], || build().to_bytes());
+        full(StatusCode::OK, "application/json", bytes)
+    };
+    Some(match path {
         // Go clients take nothing but protobuf, and name it in one of two ways.
         "/openapi/v2" if accept.is_some_and(|accept| accept.contains(OPENAPI_V2)) => {
-            full(StatusCode::OK, OPENAPI_V2_PROTOBUF, api.swagger(true))
+            let bytes =
+                api.documents.get(OPENAPI_V2, catalog, &[], || api::openapi::encoded(catalog));
+            full(StatusCode::OK, OPENAPI_V2_PROTOBUF, bytes)
         }
-        "/openapi/v2" => full(StatusCode::OK, "application/json", api.swagger(false)),
+        "/openapi/v2" => json(path, &|| api::openapi::swagger(catalog)),
         "/openapi/v3" => {
-            let catalog = api.catalog.load();
             // Answers are not to be cached, so that the number of kinds says enough of what changed.
             let hash = |path: &str| {
                 format!("{:X}", Sha256::digest(format!("{}/{path}", catalog.all().len())))
             };
-            let mut index = api::openapi::index(&catalog, &hash);
+            let mut index = api::openapi::index(catalog, &hash);
             for other in api.aggregate.all().iter() {
                 let path = format!("apis/{}/{}", other.group, other.version);
                 let url = format!("/openapi/v3/{path}");
@@ -350,15 +369,12 @@ pub(crate) fn other(
             }
             reply(&index, Format::Json)
         }
-        _ => match path.strip_prefix("/openapi/v3/").map(super::path::parse) {
-            Some(Target::Version { group, version }) => {
-                let catalog = api.catalog.load();
-                if !catalog.has_version(&group, &version) {
-                    return Ok(missing());
-                }
-                reply(&api::openapi::document(&catalog, &group, &version), Format::Json)
+        _ => match super::path::parse(path.strip_prefix("/openapi/v3/")?) {
+            Target::Version { group, version } if catalog.has_version(&group, &version) => {
+                let name = format!("/openapi/v3/{group}/{version}");
+                json(&name, &|| api::openapi::document(catalog, &group, &version))
             }
-            _ => missing(),
+            _ => return None,
         },
     })
 }
