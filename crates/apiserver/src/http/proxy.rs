@@ -282,6 +282,10 @@ async fn statistics(api: &Api, request: &Request, rest: &str) -> Result<HttpResp
         Err(status) if status.code() == tonic::Code::NotFound => {
             return Ok(full(StatusCode::NOT_FOUND, "text/plain", "404 page not found\n"));
         }
+        Err(status) if status.code() == tonic::Code::Unavailable => {
+            let why = status.message();
+            return Err(ApiError::Unavailable(format!("error trying to reach service: {why}")));
+        }
         Err(status) => return Err(agent_error(&status)),
     };
     let mut response = full(StatusCode::OK, "text/plain", reply.body);
