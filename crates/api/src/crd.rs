@@ -347,6 +347,34 @@ pub fn validate(resource: &Resource, object: &Value, old: Option<&Value>, errs: 
     }
 }
 
+/// The nulls that a server-side apply to `subresource` must not leave in a custom object. Other writes have theirs pruned.
+pub fn applied_nulls(resource: &Resource, object: &Value, subresource: &str) -> FieldErrors {
+    let mut errs = FieldErrors::new();
+    for (name, v) in object.members() {
+        let is_written = !resource.status_reset || (name == "status") == (subresource == "status");
+        if is_written && name != "metadata" {
+            check_nulls(name, &resource.schema.openapi["properties"][name], v, &mut errs);
+        }
+    }
+    errs
+}
+
+fn check_nulls(path: &str, s: &Value, v: &Value, errs: &mut FieldErrors) {
+    if s.is_null() {
+        return;
+    }
+    if v.is_null() && !s.has("default") && !type_fits(s, v) {
+        check(path, s, (v, None), errs, 0);
+    }
+    for (key, member) in v.members() {
+        let s = s["properties"].get(key).unwrap_or(&s["additionalProperties"]);
+        check_nulls(&below(path, key), s, member, errs);
+    }
+    for (i, item) in v.items().iter().enumerate() {
+        check_nulls(&format!("{path}[{i}]"), &s["items"], item, errs);
+    }
+}
+
 /// The fields behind `scale` hold what a `Scale` can.
 fn check_counts(resource: &Resource, (object, old): Change<'_>, errs: &mut FieldErrors) {
     let Some(scale) = &resource.scale else { return };
@@ -379,7 +407,7 @@ fn type_of(v: &Value) -> &'static str {
 fn type_fits(s: &Value, v: &Value) -> bool {
     let want = s["type"].text();
     match v {
-        Value::Null => s["nullable"].as_bool() == Some(true) || want.is_empty(),
+        Value::Null if s["nullable"].as_bool() == Some(true) => true,
         _ if s["x-kubernetes-int-or-string"].as_bool() == Some(true) => {
             matches!(v, Value::Int(_) | Value::Str(_))
         }

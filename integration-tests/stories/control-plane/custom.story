@@ -59,6 +59,11 @@ POST $in/$ns/kites {$a, map: {a: 0}} -> 422 {details: {causes: [{field: "map[a]"
 POST $in/$ns/kites {$a, spec: {size: -1}} -> 422
 POST $in/$ns/kites {$a, spec: {size: a}} -> 422
 
+## An applied null is refused where another would be pruned
+APPLY $in/$ns/kites/a?fieldManager=m {$a, text: null} -> 422 {details: {causes: [{field: text, reason: FieldValueTypeInvalid}, "..."]}}
+APPLY $in/$ns/kites/a?fieldManager=m {$a, map: {a: null}} -> 422
+APPLY $in/$ns/kites/a?fieldManager=m {$a, void: null, filled: null, any: null, spec: {a: null}} -> 201 {filled: d}
+
 ## A version is dropped only when nothing is stored in it
 POST $crd {metadata: {name: bs.b.io}, spec: {group: b.io, scope: Cluster, names: {plural: bs, kind: B}, versions: [{$v1, $any}]}}
 soon POST /apis/b.io/v1/bs {apiVersion: b.io/v1, kind: B, metadata: {name: a}}

@@ -223,7 +223,7 @@ impl Api {
                 now,
             };
             let merged = api::patch::apply::apply(old, &patch, resource, writer, force)?;
-            let mut object = as_its_kind(merged, &patch, resource)?;
+            let mut object = as_its_kind(merged, &patch, request)?;
             let namespace = if resource.namespaced { request.namespace.as_str() } else { "" };
             decode::place(&mut object, namespace, &request.name)?;
             let version = api::meta::resource_version(&patch);
@@ -478,9 +478,14 @@ fn not_restored(found: &str, wanted: &str) -> String {
 }
 
 /// What an apply has made, with amounts, times and bytes read as in any other write.
-fn as_its_kind(merged: Value, patch: &Value, resource: &Resource) -> Result<Value, ApiError> {
+fn as_its_kind(merged: Value, patch: &Value, request: &Request) -> Result<Value, ApiError> {
+    let resource = &request.resource;
     if resource.custom {
-        return Ok(merged);
+        let errors = api::crd::applied_nulls(resource, &merged, &request.subresource);
+        if errors.is_empty() {
+            return Ok(merged);
+        }
+        return Err(ApiError::invalid(&resource.group, &resource.kind, &request.name, errors));
     }
     let read = api::codec::conform_named(merged, &resource.schema, Some(patch));
     read.map(|read| read.value).map_err(|error| {
