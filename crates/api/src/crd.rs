@@ -6,9 +6,6 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-
 use crate::catalog::{
     ALL_VERBS, Form, Generation, NameRule, Resource, ScalePaths, SelectableField, Subresource,
 };
@@ -19,6 +16,7 @@ use crate::object::Value;
 use crate::schema::{self, Field, Fields, ListType, Ref, Shape, Str, Type};
 
 pub(crate) mod expressions;
+mod formats;
 
 /// Schemas nested deeper are cut off: what lies below is kept as it is.
 const SCHEMA_DEPTH_MAX: usize = 64;
@@ -493,24 +491,11 @@ fn check_string(path: &str, s: &Value, text: &str, errs: &mut FieldErrors) {
             }
         }
     }
-    let fits = match s["format"].text() {
-        "date-time" => crate::time::parse(text).is_some(),
-        "date" => crate::time::parse(&format!("{text}T00:00:00Z")).is_some(),
-        "byte" => STANDARD.decode(text).is_ok(),
-        "cidr" => text.split_once('/').is_some_and(|(ip, bits)| {
-            let most = if ip.contains(':') { 128 } else { 32 };
-            ip.parse::<std::net::IpAddr>().is_ok() && bits.parse::<u8>().is_ok_and(|n| n <= most)
-        }),
-        "ipv4" => text.parse::<std::net::Ipv4Addr>().is_ok(),
-        "ipv6" => text.parse::<std::net::Ipv6Addr>().is_ok(),
-        "uuid" => text.len() == 36 && text.bytes().all(|b| b.is_ascii_hexdigit() || b == b'-'),
-        _ => true,
-    };
-    if !fits {
-        let format = s["format"].text();
+    let format = s["format"].text();
+    if !formats::fits(format, text) {
         let text_value = Value::from(text);
         let detail = format!("{path} in body must be of type {format}: {text_value}");
-        errs.invalid(path, text, detail);
+        errs.push(path, FieldReason::TypeInvalid(text_value, detail));
     }
 }
 
