@@ -584,9 +584,8 @@ fn check_object(path: &str, s: &Value, (v, old): Change<'_>, errs: &mut FieldErr
         }
     }
     if is_embedded(s) {
-        for key in ["apiVersion", "kind"].into_iter().filter(|key| v[*key].text().is_empty()) {
-            errs.required(below(path, key), "must not be empty");
-        }
+        let prefix = below(path, "");
+        crate::rules::meta::embedded(&prefix, v, errs);
     }
     let n = i64::try_from(v.members().count()).unwrap_or(i64::MAX);
     if let Some(max) = s["maxProperties"].as_int()

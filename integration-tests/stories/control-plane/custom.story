@@ -64,6 +64,10 @@ APPLY $in/$ns/kites/a?fieldManager=m {$a, text: null} -> 422 {details: {causes: 
 APPLY $in/$ns/kites/a?fieldManager=m {$a, map: {a: null}} -> 422
 APPLY $in/$ns/kites/a?fieldManager=m {$a, void: null, filled: null, any: null, spec: {a: null}} -> 201 {filled: d}
 
+## Type and metadata of an embedded object are validated
+POST $in/$ns/kites {$a, inner: {apiVersion: a/b/c, kind: a b, metadata: {name: a/b, labels: {a b: c}}}} -> 422 {details: {causes: [
+  {field: inner.apiVersion}, {field: inner.kind}, {field: inner.metadata.name}, {field: inner.metadata.labels}, "..."]}}
+
 ## A version is dropped only when nothing is stored in it
 POST $crd {metadata: {name: bs.b.io}, spec: {group: b.io, scope: Cluster, names: {plural: bs, kind: B}, versions: [{$v1, $any}]}}
 soon POST /apis/b.io/v1/bs {apiVersion: b.io/v1, kind: B, metadata: {name: a}}

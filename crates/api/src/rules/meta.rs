@@ -107,6 +107,33 @@ fn owner_reference(o: &Value, errs: &mut FieldErrors) {
     }
 }
 
+/// Type and metadata of an object that is embedded in a custom one; `prefix` begins the paths of its fields.
+pub(crate) fn embedded(prefix: &str, v: &Value, errs: &mut FieldErrors) {
+    for key in ["apiVersion", "kind"] {
+        let (at, text) = (format!("{prefix}{key}"), v[key].text());
+        if v.get(key).is_none() {
+            errs.required(at, "");
+        } else if text.is_empty() {
+            errs.invalid(at, text, "must not be empty");
+        } else if key == "kind" {
+            let why = name::dns_label_1035(&text.to_lowercase()).join(",");
+            if !why.is_empty() {
+                errs.invalid(
+                    at,
+                    text,
+                    format!("may have mixed case, but should otherwise match: {why}"),
+                );
+            }
+        } else if text.matches('/').count() > 1 {
+            errs.invalid(at, text, format!("unexpected GroupVersion string: {text}"));
+        }
+    }
+    let (m, own) = (&v["metadata"], meta::name(v));
+    reasons(format_args!("{prefix}metadata.name"), own, name::path_segment(own), errs);
+    labels(format_args!("{prefix}metadata.labels"), &m["labels"], errs);
+    annotations(format_args!("{prefix}metadata.annotations"), &m["annotations"], errs);
+}
+
 /// Metadata of what is made from a template: labels and annotations, nothing else.
 pub(super) fn of_template(at: At<'_>, m: &Value, errs: &mut FieldErrors) {
     annotations(format_args!("{at}.annotations"), &m["annotations"], errs);
