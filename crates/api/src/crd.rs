@@ -12,6 +12,7 @@ use crate::catalog::{
 use crate::columns::Column;
 use crate::error::{FieldErrors, FieldReason};
 use crate::jsonpath::Path;
+use crate::name::compare_versions;
 use crate::object::Value;
 use crate::schema::{self, Field, Fields, ListType, Ref, Shape, Str, Type};
 
@@ -79,10 +80,12 @@ fn fills(s: &Value) -> bool {
 
 /// Finalizers that another writer could mean something else by.
 fn finalizer_warnings(new: &Value, old: Option<&Value>, out: &mut Vec<String>) {
-    let known: Vec<&str> = old.into_iter().flat_map(crate::meta::finalizers).collect();
+    let mut known = vec!["orphan", "foregroundDeletion", "kubernetes"];
+    known.extend(old.into_iter().flat_map(crate::meta::finalizers));
     for name in crate::meta::finalizers(new).filter(|f| !f.contains('/') && !known.contains(f)) {
+        let path = if name.contains('.') { " including a path (/)" } else { "" };
         out.push(format!(
-            "metadata.finalizers: {name:?}: prefer a domain-qualified finalizer name including a path (/) to avoid \
+            "metadata.finalizers: {name:?}: prefer a domain-qualified finalizer name{path} to avoid \
              accidental conflicts with other finalizer writers"
         ));
     }
@@ -156,7 +159,14 @@ fn deprecation(spec: &Value, version: &Value, kind: &str) -> Str {
         Some(text) => owned(text),
         None => {
             let (group, name) = (spec["group"].text(), version["name"].text());
-            owned(&format!("{group}/{name} {kind} is deprecated"))
+            let current = spec["versions"].items().iter().filter(|v| {
+                v["served"].as_bool() == Some(true) && v["deprecated"].as_bool() != Some(true)
+            });
+            let best = current.map(|v| v["name"].text()).min_by(|a, b| compare_versions(a, b));
+            let newer = best.filter(|best| compare_versions(best, name).is_lt());
+            let advice =
+                newer.map(|newer| format!("; use {group}/{newer} {kind}")).unwrap_or_default();
+            owned(&format!("{group}/{name} {kind} is deprecated{advice}"))
         }
     }
 }
@@ -213,11 +223,16 @@ fn columns(version: &Value) -> Vec<Column> {
     let mut out = vec![Column { format: "name".into(), ..column("Name", "string") }];
     let given = version["additionalPrinterColumns"].items();
     for c in given {
+        let path = c["jsonPath"].text();
+        let description = match c["description"].text() {
+            "" => owned(&format!("Custom resource definition column (in JSONPath format): {path}")),
+            text => owned(text),
+        };
         out.push(Column {
             format: owned(c["format"].text()),
-            description: owned(c["description"].text()),
+            description,
             priority: c["priority"].as_int().unwrap_or(0),
-            path: Path::parse(c["jsonPath"].text()).ok(),
+            path: Path::parse(path).ok(),
             ..column(c["name"].text(), c["type"].text())
         });
     }
@@ -381,7 +396,12 @@ fn check_counts(resource: &Resource, (object, old): Change<'_>, errs: &mut Field
         let Some(v) = object.at(&path).filter(|v| !v.is_null()) else { continue };
         let fits = v.as_int().is_some_and(|n| (0..=i64::from(i32::MAX)).contains(&n));
         if !fits && old.and_then(|old| old.at(&path)) != Some(v) {
-            errs.invalid(field, v.clone(), "should be a non-negative integer");
+            let wanted = if v.as_int() > Some(0) {
+                "less than or equal to 2147483647"
+            } else {
+                "a non-negative integer"
+            };
+            errs.invalid(field, v.clone(), format!("should be {wanted}"));
         }
     }
 }
@@ -473,13 +493,11 @@ fn check_string(path: &str, s: &Value, text: &str, errs: &mut FieldErrors) {
         && length > max
     {
         errs.too_long(path, usize::try_from(max).unwrap_or(0));
-    }
-    if let Some(min) = s["minLength"].as_int()
+    } else if let Some(min) = s["minLength"].as_int()
         && length < min
     {
         errs.invalid(path, text, format!("{path} in body should be at least {min} chars long"));
-    }
-    if let Some(pattern) = s["pattern"].as_str() {
+    } else if let Some(pattern) = s["pattern"].as_str() {
         let wanted = || format!("{path} in body should match '{pattern}'");
         match crate::pattern::compile(pattern) {
             Ok(compiled) if compiled.is_match(text) => {}
@@ -718,6 +736,14 @@ mod tests {
             let fields: Vec<&str> = errs.iter().map(|e| e.field.as_str()).collect();
             assert_eq!(fields, wanted, "{schema}");
         }
+    }
+
+    #[test]
+    fn a_deprecated_version_points_to_a_newer_one() {
+        let spec = json!({"group": "g", "versions": [{"name": "v1", "served": true}]});
+        let told = |name: &str| deprecation(&spec, &json!({"name": name, "deprecated": true}), "K");
+        assert_eq!(told("v1beta1"), "g/v1beta1 K is deprecated; use g/v1 K");
+        assert_eq!(told("v2"), "g/v2 K is deprecated");
     }
 
     #[test]
