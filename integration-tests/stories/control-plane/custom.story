@@ -68,6 +68,11 @@ APPLY $in/$ns/kites/a?fieldManager=m {$a, void: null, filled: null, any: null, s
 POST $in/$ns/kites {$a, inner: {apiVersion: a/b/c, kind: a b, metadata: {name: a/b, labels: {a b: c}}}} -> 422 {details: {causes: [
   {field: inner.apiVersion}, {field: inner.kind}, {field: inner.metadata.name}, {field: inner.metadata.labels}, "..."]}}
 
+## Another kind is an invalid field
+POST $in/$ns/kites {apiVersion: a.io/v1, kind: B, metadata: {name: a}} -> 422 {details: {kind: B, causes: [{field: kind}, "..."]}}
+POST $in/$ns/kites {$a}
+PATCH $in/$ns/kites/a {kind: B} -> 422 {message: "~must be Kite"}
+
 ## A version is dropped only when nothing is stored in it
 POST $crd {metadata: {name: bs.b.io}, spec: {group: b.io, scope: Cluster, names: {plural: bs, kind: B}, versions: [{$v1, $any}]}}
 soon POST /apis/b.io/v1/bs {apiVersion: b.io/v1, kind: B, metadata: {name: a}}

@@ -136,10 +136,14 @@ fn check_kind(value: &Value, resource: &Resource) -> Result<(), ApiError> {
             "the API version in the data ({version}) does not match the expected API version ({expected})"
         )));
     }
-    Err(ApiError::BadRequest(format!(
-        "the kind in the data ({kind}) does not match the expected kind ({})",
-        resource.kind
-    )))
+    Err(wrong_custom_kind(value, resource))
+}
+
+/// For a custom object, another kind than the path's is an invalid field.
+pub(super) fn wrong_custom_kind(value: &Value, resource: &Resource) -> ApiError {
+    let (kind, mut errors) = (value["kind"].text(), api::error::FieldErrors::new());
+    errors.invalid("kind", kind, format!("must be {}", resource.kind));
+    ApiError::invalid(&resource.group, kind, api::meta::name(value), errors)
 }
 
 /// Name and namespace of the object agree with the path, or are taken from it.

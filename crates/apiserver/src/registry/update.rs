@@ -427,6 +427,9 @@ fn same(new: &Value, old: &Value) -> bool {
 fn same_kind(object: &mut Value, old: &Value, resource: &Resource) -> Result<(), ApiError> {
     let (version, kind) = api::meta::type_meta(object);
     let (expected_version, expected) = api::meta::type_meta(old);
+    if kind != expected && resource.custom {
+        return Err(decode::wrong_custom_kind(object, resource));
+    }
     if kind != expected {
         return Err(ApiError::BadRequest(format!(
             "the kind in the data ({kind}) does not match the expected kind ({expected})"
