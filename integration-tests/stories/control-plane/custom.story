@@ -73,6 +73,11 @@ POST $in/$ns/kites {apiVersion: a.io/v1, kind: B, metadata: {name: a}} -> 422 {d
 POST $in/$ns/kites {$a}
 PATCH $in/$ns/kites/a {kind: B} -> 422 {message: "~must be Kite"}
 
+## A scale's errors name the object's own field
+POST $in/$ns/kites {$a}
+GET $in/$ns/kites/a/scale -> 500 {message: "~does not exist"}
+PATCH $in/$ns/kites/a/scale {spec: {replicas: -1}} -> 422 {details: {causes: [{field: .spec.size}]}}
+
 ## A version is dropped only when nothing is stored in it
 POST $crd {metadata: {name: bs.b.io}, spec: {group: b.io, scope: Cluster, names: {plural: bs, kind: B}, versions: [{$v1, $any}]}}
 soon POST /apis/b.io/v1/bs {apiVersion: b.io/v1, kind: B, metadata: {name: a}}

@@ -192,6 +192,12 @@ impl Api {
                 let entry = self.shelf(resource).get(&request.key());
                 let entry = entry.ok_or_else(|| request.not_found())?;
                 let object = list::parsed(resource, &*self.shown(resource, entry).await?);
+                let field = &paths.spec_replicas;
+                if resource.custom && object.at(&dotted(field)).is_none() {
+                    return Err(ApiError::Internal(format!(
+                        "the spec replicas field {field:?} does not exist"
+                    )));
+                }
                 return Ok(render(&object));
             }
             Action::Update { body, options } => {
@@ -277,7 +283,8 @@ impl ScaleChange {
     ) -> Result<Change, ApiError> {
         let scale = self.wanted(old, paths)?;
         let replicas = scale.int_at(&["spec", "replicas"]);
-        if let Some(replicas) = replicas.filter(|n| *n < 0) {
+        // A custom object is validated under its own field names.
+        if let Some(replicas) = replicas.filter(|n| *n < 0 && !request.resource.custom) {
             let mut errors = api::error::FieldErrors::new();
             errors.invalid("spec.replicas", replicas, "must be greater than or equal to 0");
             return Err(ApiError::invalid("autoscaling", "Scale", &request.name, errors));
