@@ -323,6 +323,8 @@ pub enum ApiError {
     TooLarge(String),
     /// 415.
     UnsupportedMediaType,
+    /// 415: a strategic merge patch of a custom resource.
+    UnsupportedPatchType,
     /// 422: fields were refused. `kind` holds group and kind.
     Invalid {
         /// Group and kind, both empty for a patch that cannot be applied.
@@ -413,7 +415,9 @@ impl ApiError {
             Self::Expired(_) | Self::ExpiredPage { .. } => (410, "Expired"),
             Self::Gone(_) => (410, "Gone"),
             Self::TooLarge(_) => (413, "RequestEntityTooLarge"),
-            Self::UnsupportedMediaType => (415, "UnsupportedMediaType"),
+            Self::UnsupportedMediaType | Self::UnsupportedPatchType => {
+                (415, "UnsupportedMediaType")
+            }
             Self::Invalid { .. } => (422, "Invalid"),
             Self::Unprocessable(_) => (422, "Invalid"),
             Self::TooManyRequests { .. } | Self::DisruptionBudget { .. } => {
@@ -495,6 +499,11 @@ impl ApiError {
             }
             Self::ApplyConflicts(list) => conflicts_message(list),
             Self::UnsupportedMediaType => "415: Unsupported Media Type".to_owned(),
+            Self::UnsupportedPatchType => {
+                "the body of the request was in an unknown format - accepted media types include: \
+                 application/json-patch+json, application/merge-patch+json, application/apply-patch+yaml"
+                    .to_owned()
+            }
             Self::Invalid { kind, name, errors } => invalid_message(kind, name, errors),
             Self::Timeout { message, .. } => format!("Timeout: {message}"),
             Self::VersionTooLarge { asked, current } => {

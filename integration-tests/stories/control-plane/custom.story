@@ -60,7 +60,8 @@ POST $in/$ns/kites {$a, spec: {size: -1}} -> 422
 POST $in/$ns/kites {$a, spec: {size: a}} -> 422
 
 ## An applied null is refused where another would be pruned
-APPLY $in/$ns/kites/a?fieldManager=m {$a, text: null} -> 422 {details: {causes: [{field: text, reason: FieldValueTypeInvalid}, "..."]}}
+APPLY $in/$ns/kites/a?fieldManager=m {$a, text: null}
+  -> 422 {details: {causes: [{field: text, reason: FieldValueTypeInvalid}, "..."]}}
 APPLY $in/$ns/kites/a?fieldManager=m {$a, map: {a: null}} -> 422
 APPLY $in/$ns/kites/a?fieldManager=m {$a, void: null, filled: null, any: null, spec: {a: null}} -> 201 {filled: d}
 
@@ -77,6 +78,11 @@ PATCH $in/$ns/kites/a {kind: B} -> 422 {message: "~must be Kite"}
 POST $in/$ns/kites {$a}
 GET $in/$ns/kites/a/scale -> 500 {message: "~does not exist"}
 PATCH $in/$ns/kites/a/scale {spec: {replicas: -1}} -> 422 {details: {causes: [{field: .spec.size}]}}
+
+## What a custom kind does not serve
+POST $in/$ns/kites {$a}
+GET $in/$ns/kites/a/status -> 404 {details: {name: a, kind: kites}}
+STRATEGIC $in/$ns/kites/a {} -> 415 {message: "~application/merge-patch+json", details: null}
 
 ## A version is dropped only when nothing is stored in it
 POST $crd {metadata: {name: bs.b.io}, spec: {group: b.io, scope: Cluster, names: {plural: bs, kind: B}, versions: [{$v1, $any}]}}

@@ -29,7 +29,9 @@ impl Api {
     pub(crate) async fn subresource(&self, request: &Request) -> Result<Outcome, ApiError> {
         let (resource, name) = (&request.resource, request.subresource.as_str());
         let verb = request.action.verb();
-        let Some(row) = resource.subresource(name) else { return Err(ApiError::NoSuchPath) };
+        let Some(row) = resource.subresource(name) else {
+            return Err(if resource.custom { request.not_found() } else { ApiError::NoSuchPath });
+        };
         if !row.verbs.iter().any(|v| v == verb) {
             return Err(ApiError::MethodNotAllowed);
         }

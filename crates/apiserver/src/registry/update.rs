@@ -107,7 +107,7 @@ impl Api {
         }
         let resource = &request.resource;
         if kind == PatchType::Strategic && resource.custom {
-            return Err(ApiError::UnsupportedMediaType);
+            return Err(ApiError::UnsupportedPatchType);
         }
         let patch = api::codec::json::parse(&body.bytes).map_err(|error| {
             ApiError::BadRequest(format!("error decoding patch: {}", error.message()))
