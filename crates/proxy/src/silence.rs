@@ -22,6 +22,8 @@ const ROUND: Duration = Duration::from_millis(400);
 const MISSES_MAX: u8 = 4;
 /// Nodes whose turn it is in one round. A larger cluster costs no more, and takes longer to notice.
 const ROUND_NODES_MAX: usize = 32;
+/// Packets of one node among which its answer is looked for.
+const PACKETS_MAX: usize = 256;
 /// Echo requests (RFC 792, RFC 4443). The kernel fills in the checksum of the second.
 const ECHO: [u8; 8] = [8, 0, 0xF7, 0xFF, 0, 0, 0, 0];
 const ECHO_SIX: [u8; 8] = [128, 0, 0, 0, 0, 0, 0, 0];
@@ -70,7 +72,7 @@ async fn run(cache: Cache, own: String, tell: watch::Sender<Vec<String>>) {
         tokio::time::sleep(ROUND).await;
         for (node, socket) in asked {
             match socket {
-                Ok(socket) => misses.note(node, socket.recv(&mut [0; 1]).is_ok()),
+                Ok(socket) => misses.note(node, has_answered(node, &socket)),
                 // A failure of ours says nothing of the node.
                 Err(error) => tracing::debug!(%error, %node, "node not pinged"),
             }
@@ -100,6 +102,24 @@ fn ping(node: IpAddr) -> std::io::Result<UdpSocket> {
     socket.connect((node, 0))?;
     socket.send(&echo)?;
     Ok(socket)
+}
+
+/// Whether an answer waits. The socket also hears the node's own pings, which it sends even if ours never reach it.
+fn has_answered(node: IpAddr, socket: &UdpSocket) -> bool {
+    let mut packet = [0; 64];
+    let next = |_| socket.recv(&mut packet).ok().map(|length| is_reply(node, &packet[..length]));
+    (0..PACKETS_MAX).map_while(next).any(|reply| reply)
+}
+
+fn is_reply(node: IpAddr, packet: &[u8]) -> bool {
+    const REPLY: u8 = 0;
+    const REPLY_SIX: u8 = 129;
+    let Some(first) = packet.first() else { return false };
+    match node {
+        // Only here the IP header comes with it, and says its length in words.
+        IpAddr::V4(_) => packet.get(usize::from(first & 0xF) * 4) == Some(&REPLY),
+        IpAddr::V6(_) => *first == REPLY_SIX,
+    }
 }
 
 /// Who has missed how many pings in a row.
@@ -150,6 +170,15 @@ mod tests {
             answers.chars().for_each(|answer| misses.note(node(1), answer == 'X'));
             assert_eq!(misses.silent().count(), silent, "{answers}");
         }
+    }
+
+    #[test]
+    fn a_ping_of_the_other_node_is_no_answer() {
+        let four = |icmp: [u8; 8]| [&[0x45; 20][..], &icmp[..]].concat();
+        assert!(is_reply(node(1), &four([0; 8])));
+        assert!(!is_reply(node(1), &four(ECHO)));
+        assert!(is_reply(Ipv6Addr::LOCALHOST.into(), &[129, 0]));
+        assert!(!is_reply(Ipv6Addr::LOCALHOST.into(), &ECHO_SIX));
     }
 
     #[test]
