@@ -20,6 +20,9 @@ use crate::{Config, conntrack, network};
 const ROUND: Duration = Duration::from_millis(400);
 /// A node that misses so many pings in a row is silent.
 const MISSES_MAX: u8 = 4;
+/// After so many rounds, a minute and a half, the control plane has judged a silent node. If its pods are still in Services,
+/// it is pings that do not get through.
+const SILENT_ROUNDS_MAX: u8 = 225;
 /// Nodes whose turn it is in one round. A larger cluster costs no more, and takes longer to notice.
 const ROUND_NODES_MAX: usize = 32;
 /// Packets of one node among which its answer is looked for.
@@ -68,6 +71,7 @@ async fn run(cache: Cache, own: String, tell: watch::Sender<Vec<String>>) {
             moved.mark_changed();
             continue;
         }
+        misses.age();
         let asked: Vec<_> = misses.due(&nodes).into_iter().map(|node| (node, ping(node))).collect();
         tokio::time::sleep(ROUND).await;
         for (node, socket) in asked {
@@ -125,7 +129,8 @@ fn is_reply(node: IpAddr, packet: &[u8]) -> bool {
 /// Who has missed how many pings in a row.
 #[derive(Default)]
 struct Misses {
-    /// Only of nodes that have answered once: behind a firewall that drops pings, silence means nothing.
+    /// Only of nodes that have answered once: behind a firewall that drops pings, silence means nothing. From [`MISSES_MAX`]
+    /// on they count rounds.
     counts: BTreeMap<IpAddr, u8>,
     /// The place among all nodes at which the last round began.
     turn: usize,
@@ -143,9 +148,18 @@ impl Misses {
     fn note(&mut self, node: IpAddr, answered: bool) {
         if answered {
             self.counts.insert(node, 0);
-        } else if let Some(count) = self.counts.get_mut(&node) {
-            *count = count.saturating_add(1);
+        } else if let Some(count) = self.counts.get_mut(&node).filter(|count| **count < MISSES_MAX)
+        {
+            *count += 1;
         }
+    }
+
+    /// Begins a round. Who has been silent for long is as one that has never answered.
+    fn age(&mut self) {
+        self.counts.retain(|_, count| {
+            *count += u8::from(*count >= MISSES_MAX);
+            *count < SILENT_ROUNDS_MAX
+        });
     }
 
     fn silent(&self) -> impl Iterator<Item = &IpAddr> {
@@ -179,6 +193,16 @@ mod tests {
         assert!(!is_reply(node(1), &four(ECHO)));
         assert!(is_reply(Ipv6Addr::LOCALHOST.into(), &[129, 0]));
         assert!(!is_reply(Ipv6Addr::LOCALHOST.into(), &ECHO_SIX));
+    }
+
+    #[test]
+    fn a_firewall_that_begins_to_drop_pings_does_not_take_pods_away_for_good() {
+        let mut misses = Misses::default();
+        for round in 0..1000 {
+            misses.age();
+            misses.note(node(1), round == 0);
+            assert_eq!(misses.silent().count(), usize::from((4..225).contains(&round)), "{round}");
+        }
     }
 
     #[test]
