@@ -170,7 +170,7 @@ async fn shared_keys(client: &Client, token: &str, key: Option<&str>) -> anyhow:
     let id = token.split('.').next().unwrap_or_default();
     let name = format!("{KEYS_PREFIX}{id}");
     let key = key.context(
-        "this token is for nodes only: `ironclad token create --control-plane` makes one for this",
+        "this token is for nodes only, or of an older release: `ironclad token create --control-plane` makes one for this",
     )?;
     let secret = client.get::<Secret>(KEYS_NAMESPACE, &name).await;
     Keys::unseal(&secret.context("ask for the cluster's keys")?, key)
