@@ -4,6 +4,9 @@
 //! What is in the kernel is compared with what the API server says, so a restart finds its routes, and routes that have gone with
 //! a link come back soon after it. Of a tunnel's ends everything follows from a node's address and
 //! range: nothing has to be told.
+//!
+//! What pods ask of a far node's own address takes the tunnel too, as its answers do. Those routes are in a table of their own, since
+//! the tunnel's packets go to the same address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -19,19 +22,24 @@ use nix::sys::socket::SockaddrStorage;
 use rtnetlink::packet_route::address::AddressHeaderFlags;
 use rtnetlink::packet_route::neighbour::NeighbourFlags;
 use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteProtocol};
-use rtnetlink::{Handle, LinkUnspec, LinkVxlan, RouteMessageBuilder};
+use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute};
+use rtnetlink::{Handle, LinkUnspec, LinkVxlan, RouteMessageBuilder, RuleAddRequest};
 
 use crate::changes::{follow, same_node};
-use crate::routes::{LOOK_PERIOD, Range, base, link, netlink, parse_cidr, whole};
+use crate::routes::{LOOK_PERIOD, Range, base, link, netlink, parse_cidr, switch, whole};
 
 /// By this number the kernel's routes are known as ours; nobody else's in /etc/iproute2/rt_protos.
 const PROTOCOL: RouteProtocol = RouteProtocol::Other(0x1C);
 /// The tunnels' interface, its network and its port: Linux's own choice, as flannel's.
-const TUNNEL: &str = "ironclad.vxlan";
+pub(crate) const TUNNEL: &str = "ironclad.vxlan";
 const TUNNEL_NETWORK: u32 = 1;
 const TUNNEL_PORT: u16 = 8472;
 /// What the hardware addresses of tunnels' ends begin with, before the node's address: one that nobody has made.
 const TUNNEL_MAC: [u8; 2] = [0x0E, 0x1C];
+/// The routing table for packets with [`FROM_POD`], and the priority of the rule that says so.
+const POD_TABLE: u32 = 8472;
+/// Marks the packets of connections that pods begin to others than pods. Their answers to others go back as the questions came.
+pub(crate) const FROM_POD: u32 = 0x20;
 const RETRY_FIRST: Duration = Duration::from_millis(200);
 const RETRY_MOST: Duration = Duration::from_secs(30);
 /// Changes that come within this time are set together.
@@ -53,6 +61,8 @@ pub struct Ways {
     pub own: Vec<Range>,
     /// Each other range.
     pub others: BTreeMap<Range, Way>,
+    /// The own addresses of nodes behind tunnels, each with the tunnel's end there.
+    pub far: BTreeMap<IpAddr, IpAddr>,
 }
 
 impl Ways {
@@ -83,13 +93,17 @@ impl Ways {
                             .any(|(own, prefix)| base(**address, *prefix) == base(*own, *prefix))
                 });
                 let way = near.map(|address| Way::Link(*address)).or(far);
+                if let Some(Way::Tunnel(_)) = way {
+                    let address = inside.iter().find(|a| a.is_ipv4() == range.0.is_ipv4());
+                    ways.far.extend(address.map(|address| (*address, range.0)));
+                }
                 ways.others.extend(way.map(|way| (range, way)));
             }
         }
         ways
     }
 
-    /// The nodes on our link. Their answers to pods come back the way that the questions went, which those through a tunnel do not.
+    /// The nodes on our link.
     pub(crate) fn neighbours(&self) -> Vec<IpAddr> {
         let near = self.others.values().filter_map(|way| match way {
             Way::Link(node) => Some(*node),
@@ -158,7 +172,10 @@ pub async fn run(
         let mut wait = None;
         // A machine without its address reaches nobody, and has lost its routes when it has it again.
         let away = links.len() < own.len();
-        let lost = ours(&handle).await?.len() < ways.others.len();
+        let routes = ours(&handle).await?;
+        let to_pods =
+            routes.iter().filter_map(destination).filter(|to| ways.others.contains_key(to));
+        let lost = to_pods.count() < ways.others.len();
         if !away && (set.as_ref() != Some(&ways) || lost) {
             match apply(&handle, &ways, set.as_ref(), own.first().copied()).await {
                 Ok(()) => {
@@ -225,8 +242,9 @@ async fn apply(
         }
         interface = Some(index);
     }
+    let wanted = |to: Range| ways.others.contains_key(&to) || ways.far.contains_key(&to.0);
     for route in ours(handle).await? {
-        if destination(&route).is_none_or(|range| !ways.others.contains_key(&range)) {
+        if !destination(&route).is_some_and(wanted) {
             handle.route().del(route).execute().await.context("remove a node's route")?;
         }
     }
@@ -246,7 +264,46 @@ async fn apply(
     if tunnels.is_empty() {
         remove_tunnel(handle).await?;
     }
+    if let Some(index) = interface
+        && let Err(error) = route_to_nodes(handle, ways, index).await
+    {
+        // Not every kernel has more than one table.
+        tracing::warn!(error = format!("{error:#}"), "pods are masqueraded towards far nodes");
+    }
     Ok(())
+}
+
+/// Sends what our pods ask of far nodes through the tunnels' interface.
+async fn route_to_nodes(handle: &Handle, ways: &Ways, index: u32) -> anyhow::Result<()> {
+    const LOOSE: &str = "2";
+    // The answers come in here from addresses that the main table has elsewhere.
+    switch(&format!("net/ipv4/conf/{TUNNEL}/rp_filter"), LOOSE)?;
+    for (base, prefix) in &ways.own {
+        // By the source as well: the tunnel's own packets inherit the mark.
+        let mut rule = pod_rule(handle).fw_mark(FROM_POD);
+        rule.message_mut().attributes.push(RuleAttribute::FwMask(FROM_POD));
+        let added = match *base {
+            IpAddr::V4(base) => rule.v4().source_prefix(base, *prefix).execute().await,
+            IpAddr::V6(base) => rule.v6().source_prefix(base, *prefix).execute().await,
+        };
+        match added {
+            Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == -libc::EEXIST => {}
+            other => other.context("add a routing rule")?,
+        }
+    }
+    for (node, end) in &ways.far {
+        let route = RouteMessageBuilder::<IpAddr>::new().destination_prefix(*node, whole(*node))?;
+        let route = route.protocol(PROTOCOL).table_id(POD_TABLE);
+        let route = route.output_interface(index).gateway(*end)?.onlink();
+        let set = handle.route().add(route.build()).replace().execute().await;
+        set.with_context(|| format!("route {node}"))?;
+    }
+    Ok(())
+}
+
+/// What our routing rules have in common.
+fn pod_rule(handle: &Handle) -> RuleAddRequest {
+    handle.rule().add().priority(POD_TABLE).table_id(POD_TABLE).action(RuleAction::ToTable)
 }
 
 /// All routes that we have set.
@@ -342,6 +399,11 @@ async fn forget(handle: &Handle, index: u32, end: IpAddr, node: IpAddr) {
 }
 
 async fn remove_tunnel(handle: &Handle) -> anyhow::Result<()> {
+    let (mut four, mut six) = (pod_rule(handle).v4(), pod_rule(handle).v6());
+    for rule in [four.message_mut().clone(), six.message_mut().clone()] {
+        // Until there is no more of them.
+        while handle.rule().del(rule.clone()).execute().await.is_ok() {}
+    }
     match link(handle, TUNNEL).await {
         Some(index) => {
             handle.link().del(index).execute().await.context("remove the tunnels' interface")
@@ -406,6 +468,8 @@ mod tests {
         assert_eq!(Ways::new(&nodes, "a", &[]).own, [link("10.244.0.0/24")]);
         let near = Ways::new(&nodes, "a", &[link("192.0.2.1/24")]).neighbours();
         assert_eq!(near, [IpAddr::from([192, 0, 2, 9])]);
+        let far = Ways::new(&nodes, "a", &[link("192.0.2.1/24")]).far;
+        assert_eq!(format!("{far:?}"), "{198.51.100.1: 10.244.2.0}");
         // Without a link in common nobody is near.
         let far = ["10.244.1.0/24 tunnel 192.0.2.9", "10.244.2.0/24 tunnel 198.51.100.1"];
         assert_eq!(ways(&nodes, &["192.0.2.1/32"]), far);

@@ -69,6 +69,18 @@ fn seen_from(from: &str, to: &str, address: IpAddr) -> anyhow::Result<IpAddr> {
     Ok(peer.ip())
 }
 
+/// At its own address a node sees all pods by theirs, whether they come by a link or a tunnel.
+fn sees_pods(node: &Joined, address: &str, pods: &[Probe]) -> anyhow::Result<()> {
+    let machine = node.machine.namespace();
+    for pod in pods {
+        let seen =
+            seen_from(&pod.network(), machine.trim_start_matches("--net="), address.parse()?);
+        let seen = seen.with_context(|| format!("{:?} asks {address}", pod.addresses))?;
+        ensure!(pod.addresses.contains(&seen), "{address} sees {:?} as {seen}", pod.addresses);
+    }
+    Ok(())
+}
+
 /// Gives a machine that is on a network with the first one an address of IPv6 there as well.
 fn plug_six(machine: &Neighbour, (port, network): (&str, &str)) -> anyhow::Result<()> {
     machine::output("ip", &addition(&format!("{network}:1/64"), port))?;
@@ -192,13 +204,18 @@ pub(super) async fn both() -> anyhow::Result<()> {
     let wanted = [format!("{}.2", NEAR.1), format!("{}:2", NEAR_SIX.1)].map(|ip| json!({"ip": ip}));
     ensure!(hosts == json!(wanted), "{hosts}");
 
-    // Pods keep their addresses among themselves, and have their node's outside.
+    // Pods keep their addresses among themselves and towards nodes, and have their node's outside.
     let (from, to) = (&pods[0], &pods[1]);
     let inside = seen_from(&from.network(), &to.network(), to.six()?)?;
     ensure!(inside == from.six()?, "a pod is seen as {inside}");
-    let machine = near.machine.namespace();
-    let machine = machine.trim_start_matches("--net=");
-    let outside = seen_from(&from.network(), machine, format!("{}:2", NEAR_SIX.1).parse()?)?;
+    sees_pods(&near, &format!("{}:2", NEAR_SIX.1), &pods)?;
+    far.machine.run("sh", &["-c", "echo 1 >/proc/sys/net/ipv4/conf/all/rp_filter"])?;
+    sees_pods(&near, &format!("{}.2", NEAR.1), &pods)?;
+    sees_pods(&far, &format!("{}.2", FAR.1), &pods)?;
+    let (machine, no_node) = (near.machine.namespace(), format!("{}:9", NEAR_SIX.1));
+    near.machine.run("ip", &addition(&format!("{no_node}/64"), "eth0"))?;
+    let outside =
+        seen_from(&from.network(), machine.trim_start_matches("--net="), no_node.parse()?)?;
     ensure!(outside.to_string() == format!("{}:1", NEAR_SIX.1), "outside, a pod is {outside}");
 
     policies(&seen, &pods).await?;

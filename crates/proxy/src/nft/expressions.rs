@@ -2,7 +2,7 @@
 
 use std::ffi::CStr;
 
-use super::{Expr, Family, R0, ROOM, Set, after, sys};
+use super::{Expr, Family, R0, Set, after, sys};
 
 pub(super) fn expr(name: &'static CStr, numbers: &[(u32, u32)]) -> Expr {
     Expr { name, numbers: numbers.to_vec(), bytes: Vec::new(), text: None, wide: None }
@@ -67,12 +67,30 @@ pub(super) fn compare_by(register: u32, bytes: &[u8], relation: u32) -> Expr {
     Expr { bytes: vec![(sys::NFTNL_EXPR_CMP_DATA, bytes.to_vec())], ..expr(c"cmp", &numbers) }
 }
 
+/// Sets bits of the packet's mark, and keeps the others.
+pub(super) fn add_mark(bits: u32) -> [Expr; 3] {
+    [mark(R0, false), bitwise(R0, &(!bits).to_ne_bytes(), &bits.to_ne_bytes()), mark(R0, true)]
+}
+
+/// Whether a packet is from the side that has begun its connection.
+pub(super) fn from_client() -> [Expr; 2] {
+    const DIRECTION: u32 = 1;
+    const ORIGINAL: u8 = 0;
+    let load = [(sys::NFTNL_EXPR_CT_KEY, DIRECTION), (sys::NFTNL_EXPR_CT_DREG, R0)];
+    [expr(c"ct", &load), compare(R0, &[ORIGINAL], false)]
+}
+
 pub(super) fn mask(register: u32, bits: &[u8]) -> Expr {
+    bitwise(register, bits, &vec![0; bits.len()])
+}
+
+/// Keeps only `bits` of a register, and then flips some.
+fn bitwise(register: u32, bits: &[u8], flipped: &[u8]) -> Expr {
     let length = u32::try_from(bits.len()).unwrap_or(0);
     Expr {
         bytes: vec![
             (sys::NFTNL_EXPR_BITWISE_MASK, bits.to_vec()),
-            (sys::NFTNL_EXPR_BITWISE_XOR, vec![0; bits.len()]),
+            (sys::NFTNL_EXPR_BITWISE_XOR, flipped.to_vec()),
         ],
         ..expr(
             c"bitwise",
@@ -190,11 +208,11 @@ pub(super) fn forged() -> [Expr; 4] {
     ]
 }
 
-/// Whether a packet leaves by an interface whose name begins with [`ROOM`].
-pub(super) fn to_room() -> [Expr; 2] {
+/// Whether a packet leaves by an interface whose name begins with `name`.
+pub(super) fn leaves_by(name: &str) -> [Expr; 2] {
     const OUTPUT_INTERFACE: u32 = 7;
     let load = [(sys::NFTNL_EXPR_META_KEY, OUTPUT_INTERFACE), (sys::NFTNL_EXPR_META_DREG, R0)];
-    [expr(c"meta", &load), compare(R0, ROOM.as_bytes(), false)]
+    [expr(c"meta", &load), compare(R0, name.as_bytes(), false)]
 }
 
 pub(super) fn new_destination<A: Family>() -> Expr {

@@ -1,23 +1,27 @@
 //! The rules that are the same whatever Services there are: they look packets up in sets and maps.
 
 use super::expressions::{
-    DESTINATION, NETWORK, SOURCE, compare, destination, destination_port, expr, from_elsewhere,
-    immediate, jump, look_up, look_up_not, mark, mask, of_another, of_this_machine, payload,
-    protocol, refuse, source, to_room,
+    DESTINATION, NETWORK, SOURCE, add_mark, compare, destination, destination_port, expr,
+    from_client, from_elsewhere, immediate, jump, leaves_by, look_up, look_up_not, mark, mask,
+    of_another, of_this_machine, payload, protocol, refuse, source,
 };
 use super::{
-    Batch, Chain, ChainType, Expr, Family, Hook, MsgType, Policy, R0, R1, REFUSE, Set, Table,
+    Batch, Chain, ChainType, Expr, Family, Hook, MsgType, Policy, R0, R1, REFUSE, ROOM, Set, Table,
     Targets, VERDICT, Value, add_rule, after, change, draw, policies, within,
 };
 use crate::model::{Cidr, Protocol};
+use crate::network::{FROM_POD, TUNNEL};
 use crate::ruleset::{DRAWN_TARGETS_MAX, List};
 
 /// Set on packets whose source is to become the node's.
 const MARK: u32 = 0x4000;
+/// The priority of chains that see destinations as they have been replaced.
+const FILTER: i32 = 0;
 
 /// Adds all of them to a table that has its sets.
 pub(super) fn add<A: Family>(batch: &mut Batch, table: &Table, pods: Cidr<A>) {
     add_hooks(batch, table, pods);
+    add_routing_mark(batch, table, pods);
     add_masquerade(batch, table, pods);
     add_refusals::<A>(batch, table);
 }
@@ -117,7 +121,11 @@ fn add_masquerade<A: Family>(batch: &mut Batch, table: &Table, pods: Cidr<A>) {
     chain.set_hook(Hook::PostRouting, SOURCE_NAT);
     chain.set_policy(Policy::Accept);
     batch.add(&chain, MsgType::Add);
-    add_rule(batch, &chain, to_room().into_iter().chain([policies::verdict(policies::ACCEPT)]));
+    add_rule(
+        batch,
+        &chain,
+        leaves_by(ROOM).into_iter().chain([policies::verdict(policies::ACCEPT)]),
+    );
     let masquerade = || expr(c"masq", &[]);
     let marked = [
         mark(R0, false),
@@ -141,16 +149,32 @@ fn add_masquerade<A: Family>(batch: &mut Batch, table: &Table, pods: Cidr<A>) {
     local.extend(within(destination::<A>, pods, false));
     local.push(masquerade());
     add_rule(batch, &chain, local);
-    let mut leaving: Vec<Expr> = Vec::new();
-    leaving.extend(within(source::<A>, pods, false));
-    leaving.extend(within(destination::<A>, pods, true));
-    leaving.extend([destination::<A>(R0), look_up_not(&Set::neighbours::<A>(), R0), masquerade()]);
-    add_rule(batch, &chain, leaving);
+    // Other nodes are not outside, whether behind a tunnel or on our link.
+    add_rule(
+        batch,
+        &chain,
+        leaves_by(TUNNEL).into_iter().chain([policies::verdict(policies::ACCEPT)]),
+    );
+    let outside = [destination::<A>(R0), look_up_not(&Set::neighbours::<A>(), R0), masquerade()];
+    add_rule(batch, &chain, leaving(pods).chain(outside));
+}
+
+/// Sets [`FROM_POD`], when a Service's address has been replaced and no route is chosen yet.
+fn add_routing_mark<A: Family>(batch: &mut Batch, table: &Table, pods: Cidr<A>) {
+    let mut chain = Chain::new(c"mark-prerouting", table);
+    chain.set_hook(Hook::PreRouting, FILTER);
+    chain.set_policy(Policy::Accept);
+    batch.add(&chain, MsgType::Add);
+    add_rule(batch, &chain, leaving(pods).chain(from_client()).chain(add_mark(FROM_POD)));
+}
+
+/// Whether a packet is from a pod to something else.
+fn leaving<A: Family>(pods: Cidr<A>) -> impl Iterator<Item = Expr> {
+    within(source::<A>, pods, false).into_iter().chain(within(destination::<A>, pods, true))
 }
 
 /// Refuses connections to Services that nobody serves.
 fn add_refusals<A: Family>(batch: &mut Batch, table: &Table) {
-    const FILTER: i32 = 0;
     let refusals = Chain::new(REFUSE, table);
     batch.add(&refusals, MsgType::Add);
     let tcp = [protocol(R0), compare(R0, &[Protocol::Tcp.number()], false), refuse::<A>(true)];
