@@ -6,6 +6,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
+use daemon::telemetry::{Format, Log};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName};
 use serde_json::{Value, json};
@@ -100,13 +101,14 @@ fn cluster(ports: &[u16], annotations: Value) -> FakeApi {
     api
 }
 
-/// Runs the controller, gives its HTTP and HTTPS addresses to `test`, and stops it.
-fn with(api: &FakeApi, test: impl FnOnce(SocketAddr, SocketAddr) + Send + 'static) {
+/// Runs the controller, gives its HTTP and HTTPS addresses to `test`, stops it, and returns its metrics.
+fn with(api: &FakeApi, test: impl FnOnce(SocketAddr, SocketAddr) + Send + 'static) -> String {
     let (http, https) = (free(), free());
     let config = ingress::Config {
         http: http.to_string(),
         https: https.to_string(),
         addresses: vec!["192.0.2.1".into()],
+        access_log: true,
         ..ingress::Config::default()
     };
     let runtime = tokio::runtime::Runtime::new().unwrap();
@@ -123,6 +125,7 @@ fn with(api: &FakeApi, test: impl FnOnce(SocketAddr, SocketAddr) + Send + 'stati
         done.await.unwrap();
         ctx.shutdown.cancel();
     });
+    ctx.metrics.render()
 }
 
 /// Sends a request and returns all that is answered before the server closes or `end` is seen.
@@ -340,4 +343,38 @@ fn grpc_passes_with_its_authority_streams_and_trailers() {
         assert_eq!(news.message().await.unwrap().unwrap().status(), NotServing.into());
     };
     with(&api, move |http, _| tokio::runtime::Handle::current().block_on(calls(http)));
+}
+
+#[test]
+fn requests_are_logged_without_their_queries_and_counted() {
+    let file = format!("{}/access-{}.log", env!("CARGO_TARGET_TMPDIR"), std::process::id());
+    std::fs::create_dir_all(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let log = Log { format: Format::Json, file: file.clone(), ..Log::default() };
+    daemon::telemetry::start(&log).unwrap();
+    let served = ("plain.example", "ns/web", 200);
+    let requests = [served, ("x", "", 404), served];
+    let metrics = with(&cluster(&[pod()], json!({})), move |http, _| {
+        // One connection, which remembers the counter that it needed last.
+        let client = TcpStream::connect(http).unwrap();
+        client.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+        for (host, _, status) in requests {
+            let request = format!("GET /logged?secret HTTP/1.1\nhost: {host}\n\n");
+            ask(&client, &request, &format!("HTTP/1.1 {status}"));
+        }
+    });
+    for count in [r#"{ingress="ns/web",status="200"} 2"#, r#"{ingress="",status="404"} 1"#] {
+        assert!(metrics.contains(&format!("ingress_requests_total{count}\n")), "{metrics}");
+    }
+    let text = std::fs::read_to_string(&file).unwrap();
+    std::fs::remove_file(&file).unwrap();
+    // Other tests of this process log there too.
+    let lines: Vec<&str> = text.lines().filter(|line| line.contains("/logged")).collect();
+    assert_eq!(lines.len(), requests.len(), "{text}");
+    for (line, (host, ingress, status)) in lines.into_iter().zip(requests) {
+        let fields = serde_json::from_str::<Value>(line).unwrap()["fields"].take();
+        let said = ["method", "host", "path", "ingress", "status"].map(|key| &fields[key]);
+        assert_eq!(json!(said), json!(["GET", host, "/logged", ingress, status]));
+        assert!(fields["peer"].as_str().unwrap().starts_with("127.0.0.1"), "{line}");
+        assert!(!fields["ms"].is_null(), "{line}");
+    }
 }
