@@ -48,6 +48,11 @@ five-nightly:
     cargo build --workspace --bins
     MEMBERS=5 cargo test -p integration-tests --test daemons control_plane_survives_its_leader
 
+# the lab of six machines with its slow faults too: an upgrade of each under load, a full disk (needs root and Docker)
+lab-nightly:
+    cargo build --workspace --bins
+    LAB_SLOW=1 cargo test -p integration-tests --test daemons lab_of_six_machines
+
 # one simulated cluster
 sim seed:
     SEED={{seed}} cargo test -p ironclad-store --test simulation seeds_keep -- --nocapture

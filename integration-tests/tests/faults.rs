@@ -1,4 +1,6 @@
 //! A node whose disk is full loses nothing, says what is wrong, and goes on by itself when there is room again.
+//!
+//! Also the faults that tests in namespaces and in the lab have in common.
 #![allow(clippy::disallowed_methods)] // a test as a whole
 
 use std::fs::File;
@@ -7,13 +9,19 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
+use auth::pki::{Authority, LEAF_LIFE, Pair, Subject};
+use client::Client;
 use integration_tests::load::{Load, expose};
-use integration_tests::{Cluster, Seen, machine};
+use integration_tests::members::soon;
+use integration_tests::{Cluster, machine};
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::ConfigMap;
 use libtest_mimic::Trial;
-use serde_json::{Value, json};
+use serde_json::json;
 
+use crate::machines::map;
+
+const DAY_S: i64 = 86400;
 const DISK: &str = "size=400m";
 /// How long the cluster may take to notice that there is room, or none.
 const NOTICED: Duration = Duration::from_secs(45);
@@ -33,8 +41,39 @@ pub(crate) fn trials() -> Vec<Trial> {
     })])
 }
 
-fn note(name: &str) -> Value {
-    json!({"metadata": {"name": name, "namespace": "default"}, "data": {"a": "b"}})
+/// Variables that put a clock so many seconds ahead. Only for our daemons: containerd asks the kernel itself.
+pub(crate) fn wrong_clock(ahead_s: i32) -> [String; 4] {
+    [
+        "LD_PRELOAD=/usr/$LIB/faketime/libfaketimeMT.so.1".into(),
+        format!("FAKETIME={ahead_s:+}"),
+        "FAKETIME_DONT_FAKE_MONOTONIC=1".into(),
+        "FAKETIME_DISABLE_SHM=1".into(),
+    ]
+}
+
+/// A certificate for a year, which the authority in `pki` gave so many days ago.
+pub(crate) fn aged(pki: &Path, subject: &Subject, days: i64) -> anyhow::Result<Pair> {
+    let authority = auth::cluster::read_pair(pki, "ca")?.context("no authority")?;
+    let then = jiff::Timestamp::now().as_second() - days * DAY_S;
+    Ok(Authority::load(&authority)?.issue(subject, then, LEAF_LIFE)?)
+}
+
+/// Waits until a certificate has most of its year before it.
+pub(crate) async fn renewed(certificate: &Path) -> anyhow::Result<()> {
+    soon("the certificate is renewed", async || {
+        let (_, until) = auth::pki::life(&std::fs::read_to_string(certificate)?)?;
+        ensure!(until > jiff::Timestamp::now().as_second() + 300 * DAY_S, "{certificate:?}");
+        Ok(())
+    })
+    .await
+}
+
+/// Lets a file take most of a store's disk, and waits until writes are refused for that reason.
+pub(crate) async fn crowd_out(client: &Client, filler: &Path) -> anyhow::Result<()> {
+    fill(filler, LITTLE_BYTES)?;
+    let refusal = written(client, "full", false).await?;
+    ensure!(refusal.contains("database space exceeded"), "refused with {refusal}");
+    Ok(())
 }
 
 /// Writes until there is only so much room, in bytes.
@@ -54,12 +93,13 @@ fn fill(file: &Path, leave: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Writes notes until one is taken, or one is refused, and returns the refusal.
-async fn written(seen: &Seen, prefix: &str, taken: bool) -> anyhow::Result<String> {
+/// Writes notes until one is taken, or one is refused, and returns its name or the refusal.
+pub(crate) async fn written(client: &Client, prefix: &str, taken: bool) -> anyhow::Result<String> {
     let deadline = Instant::now() + NOTICED;
     for n in 0.. {
-        match seen.create::<ConfigMap>(note(&format!("{prefix}-{n}"))).await {
-            Ok(()) if taken => return Ok(String::new()),
+        let name = format!("{prefix}-{n}");
+        match client.create(&map(&name)).await.map(drop).map_err(anyhow::Error::from) {
+            Ok(()) if taken => return Ok(name),
             Err(error) if !taken => return Ok(format!("{error:#}")),
             result => ensure!(Instant::now() < deadline, "{prefix}: still {result:?}"),
         }
@@ -91,18 +131,16 @@ async fn full_disk(disk: &Path) -> anyhow::Result<()> {
     });
     seen.create::<Deployment>(deployment).await?;
     seen.ready_pods("web", 2).await?;
-    seen.create::<ConfigMap>(note("kept")).await?;
+    seen.client.create(&map("kept")).await?;
 
     let load = Load::start(&expose(&seen, "web").await?);
     let fillers = ["most", "rest"].map(|name| disk.join(name));
-    fill(&fillers[0], LITTLE_BYTES)?;
-    let refusal = written(&seen, "full", false).await?;
-    ensure!(refusal.contains("database space exceeded"), "refused with {refusal}");
+    crowd_out(&seen.client, &fillers[0]).await?;
     // Now the store cannot go on at all, and its process begins anew until it can.
     fill(&fillers[1], 0)?;
     tokio::time::sleep(FULL).await;
     fillers.iter().try_for_each(std::fs::remove_file)?;
-    written(&seen, "free", true).await?;
+    written(&seen.client, "free", true).await?;
     load.report("the only node has a full disk, and may evict its pods").await;
 
     let template =

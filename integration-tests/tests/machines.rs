@@ -18,6 +18,8 @@ use k8s_openapi::api::rbac::v1::ClusterRoleBinding;
 use libtest_mimic::Trial;
 use serde_json::{Value, json};
 
+use crate::faults;
+
 mod cut_off;
 mod families;
 
@@ -72,16 +74,9 @@ impl Joined {
         Self::skewed(name, machine, command, 0)
     }
 
-    /// The same with a clock that is so many seconds ahead. Only for our daemons: containerd asks the kernel itself.
+    /// The same with a clock that is so many seconds ahead.
     fn skewed(name: &str, machine: Neighbour, command: &str, ahead_s: i32) -> anyhow::Result<Self> {
-        let library = "LD_PRELOAD=/usr/$LIB/faketime/libfaketimeMT.so.1".to_owned();
-        let wrong = [
-            library,
-            format!("FAKETIME={ahead_s:+}"),
-            "FAKETIME_DONT_FAKE_MONOTONIC=1".into(),
-            "FAKETIME_DISABLE_SHM=1".into(),
-        ];
-        let clock = if ahead_s == 0 { Vec::new() } else { wrong.into() };
+        let clock = if ahead_s == 0 { Vec::new() } else { faults::wrong_clock(ahead_s).into() };
         let joined = Self { machine, dir: tempfile::tempdir()?, clock };
         let words: Vec<&str> = command.split_whitespace().skip(1).collect();
         joined.ironclad(&[&words[..], &["--detach", "--node-name", name]].concat())?;
@@ -299,7 +294,7 @@ async fn skewed(seen: &Seen) -> anyhow::Result<()> {
     ready(seen, &["n1", "n2", "n3"]).await
 }
 
-fn map(name: &str) -> ConfigMap {
+pub(crate) fn map(name: &str) -> ConfigMap {
     let map = json!({"metadata": {"namespace": "default", "name": name}});
     serde_json::from_value(map).expect("a ConfigMap")
 }
@@ -435,23 +430,15 @@ async fn joined() -> anyhow::Result<()> {
 /// Kills a node, and starts it as if most of a year had passed.
 async fn back_with_an_old_certificate(cluster: &Cluster, far: &Joined) -> anyhow::Result<()> {
     far.kill()?;
-    let (now, pki) = (jiff::Timestamp::now().as_second(), far.dir.path().join("pki"));
-    let authority =
-        auth::cluster::read_pair(&cluster.dir().join("pki"), "ca")?.context("no authority")?;
+    let pki = far.dir.path().join("pki");
     let subject = auth::pki::Subject::client("system:node:far", Some("system:nodes"));
-    let old = auth::pki::Authority::load(&authority)?.issue(
-        &subject,
-        now - 364 * 86400,
-        auth::pki::LEAF_LIFE,
+    auth::cluster::write_pair(
+        &pki,
+        "node",
+        &faults::aged(&cluster.dir().join("pki"), &subject, 364)?,
     )?;
-    auth::cluster::write_pair(&pki, "node", &old)?;
     far.ironclad(&["join", "--detach"])?;
-    soon("the certificate is renewed", async || {
-        let (_, until) = auth::pki::life(&std::fs::read_to_string(pki.join("node.crt"))?)?;
-        ensure!(until > now + 300 * 86400);
-        Ok(())
-    })
-    .await
+    faults::renewed(&pki.join("node.crt")).await
 }
 
 /// Starts the pod `alone` on a node.
