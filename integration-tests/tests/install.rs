@@ -13,8 +13,12 @@ use anyhow::{Context as _, ensure};
 use integration_tests::apart::{DAEMONS, project};
 use integration_tests::members::soon;
 use integration_tests::neighbour::bound;
-use integration_tests::{machine, program, vm};
+use integration_tests::{Cluster, Seen, machine, program, vm};
+use k8s_openapi::api::core::v1::Node;
 use libtest_mimic::Trial;
+use serde_json::json;
+
+use crate::faults;
 
 /// Emulated processors are some twenty times slower.
 const LIMIT: Duration = Duration::from_secs(1200);
@@ -218,6 +222,42 @@ fn open_to_others(root: &str) -> anyhow::Result<()> {
         daemon.wait()?;
     }
     served.and(seen)
+}
+
+/// An image joins `cluster` by the printed `command`, has a service for each of its daemons, and gets certificates by the timer's work.
+pub(crate) async fn worker(cluster: &Cluster, seen: &Seen, command: &str) -> anyhow::Result<()> {
+    let root = tempfile::tempdir()?;
+    let (place, etc) = (root.path().display().to_string(), root.path().join("etc"));
+    let install =
+        |words: &[&str]| ironclad(&[&["install", "--root", place.as_str()][..], words].concat());
+    let mut words: Vec<&str> = command.split_whitespace().skip(2).collect();
+    words.extend(["--address", ADDRESS, "--node-name", "vm"]);
+    install(&words)?;
+    let enabled = files(&etc.join("systemd/system/multi-user.target.wants"))?;
+    ensure!(enabled.len() == 3, "{enabled:?}");
+    install(&["dns"])?;
+    ensure!(install(&["store"]).is_err(), "a worker gets a store");
+
+    // As its agent would.
+    let status = json!({"addresses": [{"type": "InternalIP", "address": ADDRESS}]});
+    seen.create::<Node>(json!({"metadata": {"name": "vm"}, "status": status})).await?;
+    let (pki, subject) =
+        (etc.join("ironclad/pki"), auth::pki::Subject::client("system:kube-proxy", None));
+    let old = faults::aged(&cluster.dir().join("pki"), &subject, 364)?;
+    auth::cluster::write_pair(&pki, "proxy", &old)?;
+    install(&["--certificates"])?;
+    faults::renewed(&pki.join("proxy.crt")).await?;
+
+    let environment = std::fs::read_to_string(etc.join("ironclad/environment"))?;
+    for daemon in ["proxy", "dns", "node-agent"] {
+        let mut print = Command::new(root.path().join(format!("usr/bin/ironclad-{daemon}")));
+        print.envs(environment.lines().filter_map(|line| line.split_once('=')));
+        print.arg("--config").arg(etc.join(format!("ironclad/{daemon}.toml")));
+        let settings = String::from_utf8(print.arg("--print-config").output()?.stdout)?;
+        ensure!(settings.contains(words[1]), "{daemon} does not know the server: {settings}");
+        ensure!(settings.contains("node-serving.crt") == (daemon == "node-agent"), "{settings}");
+    }
+    Ok(())
 }
 
 /// Debian as `deploy/packages.sh` has fetched it, with the services and what looks at them.

@@ -423,6 +423,7 @@ async fn joined() -> anyhow::Result<()> {
     ensure!(refused.is_err_and(|e| format!("{e:#}").contains("no authority with the fingerprint")));
     cluster.check_log(&[])?;
     removed(&seen, &dir).await?;
+    crate::install::worker(&cluster, &seen, &words).await.context("an installed worker")?;
     drop((near, far));
     Ok(())
 }

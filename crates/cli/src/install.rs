@@ -5,6 +5,7 @@
 
 mod control_plane;
 mod place;
+mod worker;
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -26,7 +27,8 @@ const LOGS: &str = "/var/log/ironclad";
 const ENVIRONMENT: &str = "/etc/ironclad/environment";
 /// There while not all services have started with what they share.
 const OWED: &str = "/etc/ironclad/restart-owed";
-const TIMERS: [&str; 2] = ["renew-ironclad.timer", "discover-ironclad.timer"];
+const DISCOVER: &str = "discover-ironclad.timer";
+const TIMERS: [&str; 2] = ["renew-ironclad.timer", DISCOVER];
 const NODE_NAME: &str = "IRONCLAD_NODE_AGENT__NODE_NAME";
 const NODE_IP: &str = "IRONCLAD_NODE_AGENT__NODE_IP";
 const IMAGE_PROGRAMS: [&str; 2] = ["ironclad-pause", "ironclad-demo"];
@@ -35,7 +37,7 @@ const IMAGE_PROGRAMS: [&str; 2] = ["ironclad-pause", "ironclad-demo"];
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Without --server it makes a new cluster, each of whose daemons is a service. With what \
-`ironclad token create` prints, this machine joins one: its control plane likewise, a worker as the one service `ironclad`.
+`ironclad token create` prints, this machine joins one, with a service for each daemon that it needs.
 
 Run it again, from a newer build, to upgrade: pods run on."
 )]
@@ -51,11 +53,11 @@ pub(crate) struct Args {
     /// Only renew the certificates that are due, and restart the daemons that run with them: a timer does it daily
     #[arg(long, conflicts_with_all = ["server", "address", "only", "one_process"])]
     certificates: bool,
-    /// Only write down the API servers that commands turn to when this machine's is away: a timer does it every minute
+    /// Only write down the API servers that this machine can turn to, and renew a worker's certificates: a timer does it every minute
     #[arg(long, exclusive = true)]
     discover: bool,
     /// Address under which others reach this machine, or one of each family [default: found out]
-    #[arg(long, value_name = "IP,…", value_delimiter = ',', conflicts_with = "server")]
+    #[arg(long, value_name = "IP,…", value_delimiter = ',', conflicts_with = "control_plane")]
     address: Vec<IpAddr>,
     /// Range of a new cluster's Services, of IPv4 or IPv6, or one of each with a comma between [default: 10.96.0.0/16]
     #[arg(long, value_name = "CIDR")]
@@ -218,7 +220,7 @@ fn unit(service: &str) -> String {
 
 /// Whether the daemons of this data directory are services.
 pub(crate) fn is_installed(layout: &Layout) -> bool {
-    layout.dir() == Path::new(DATA) && Path::new(&unit(&DAEMONS[0].service())).exists()
+    layout.dir() == Path::new(DATA) && Path::new(&unit("ironclad-node-agent")).exists()
 }
 
 /// What all services of a machine use.
@@ -237,11 +239,14 @@ fn shared() -> anyhow::Result<Vec<File>> {
 pub(crate) fn install(args: &Args) -> anyhow::Result<()> {
     let place = &args.place;
     let layout = place.layout();
+    daemon::tls::install_provider();
+    if worker::has_units(place)? || worker::joins(args) {
+        return worker::install(args, &layout);
+    }
     if args.discover {
         return target::block(control_plane::remember_servers(&layout));
     }
     place.check()?;
-    daemon::tls::install_provider();
     let has_units = match Member::open(&layout)? {
         Some(member) => {
             member.place.initial_cluster.is_some()
@@ -254,7 +259,7 @@ pub(crate) fn install(args: &Args) -> anyhow::Result<()> {
                 "a machine joins the control plane by its address: not as an image"
             );
             if !args.one_process && !place.dry_run {
-                control_plane::enroll(args, &layout)?;
+                enroll(args, &layout)?;
             }
             !args.one_process
         }
@@ -285,13 +290,29 @@ pub(crate) fn install(args: &Args) -> anyhow::Result<()> {
     apart(args, &layout)
 }
 
+/// Joins a cluster, with certificates and keys where the services look for them.
+fn enroll(args: &Args, layout: &Layout) -> anyhow::Result<()> {
+    ensure!(!layout.kubeconfig().exists(), "a cluster of its own is in {DATA}");
+    let pki = args.place.at(SETTINGS).join("pki");
+    for dir in [layout.dir(), pki.as_path()] {
+        std::fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
+    }
+    // An empty directory would make a machine that was refused look installed.
+    join::enroll(&args.invitation, layout).inspect_err(|_| drop(std::fs::remove_dir(&pki)))
+}
+
+/// Installs what the daemons' services share; whether they have to start again for it.
+fn put_common(place: &Place) -> anyhow::Result<bool> {
+    place.put_all(&shared()?)?;
+    place.put_all(&DROP_INS.map(|(name, text)| File::text(format!("{UNITS}/{name}"), text)))
+}
+
 /// A service for each daemon.
 fn apart(args: &Args, layout: &Layout) -> anyhow::Result<()> {
     let place = &args.place;
     let cluster = args.networks()?;
     let before = std::fs::read_to_string(place.at(ENVIRONMENT)).unwrap_or_default();
-    let known =
-        |key: &str| before.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('='));
+    let known = |key: &str| variable(&before, key);
     let node = args.invitation.node_name.clone().or(known(NODE_NAME).map(str::to_owned));
     let node = node.or(Member::open(layout)?.map(|member| member.place.node));
     let node = node.unwrap_or_else(address::node_name);
@@ -326,11 +347,7 @@ fn apart(args: &Args, layout: &Layout) -> anyhow::Result<()> {
             false => Ok(()),
         });
     }
-    place.put_all(&shared()?)?;
-    let mut changed = false;
-    for (name, text) in DROP_INS {
-        changed |= place.put(&File::text(format!("{UNITS}/{name}"), text))?;
-    }
+    let mut changed = put_common(place)?;
     let moved = place
         .put(&File::text(ENVIRONMENT.to_owned(), &environment(&before, &node, &own, &more)))?;
     changed |= place.certificates(&node, &own, &cluster, moved)?;
@@ -412,6 +429,11 @@ fn joined(args: &Args, layout: &Layout) -> anyhow::Result<()> {
         join::enroll(&args.invitation, layout)?;
     }
     place.start_one(JOINED)
+}
+
+/// The value of a variable in what [`environment`] has made.
+fn variable<'a>(environment: &'a str, key: &str) -> Option<&'a str> {
+    environment.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('='))
 }
 
 /// The variables of all services: what somebody has written `before`, who this machine is, and `more`.

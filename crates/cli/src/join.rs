@@ -190,12 +190,11 @@ async fn run(
         return cluster::run(&up, Some(initial), layout, &board, ctx).await;
     }
     let url = place.servers.first().context("no API server is known")?;
-    let (host, port) = server(url)?;
     let containerd = args.containerd_address.as_ref().map(|path| path.display().to_string());
     let node = Node {
         name: place.node.clone(),
         server: url.clone(),
-        addresses: own_addresses(&host, port, &place.service_cidr)?,
+        addresses: own_addresses(url, &place.service_cidr)?,
         pod_cidr: place.pod_cidr.clone(),
         service_cidr: place.service_cidr.clone(),
         containerd: containerd.unwrap_or_default(),
@@ -238,8 +237,9 @@ fn own_address(host: &str, port: u16) -> anyhow::Result<IpAddr> {
 }
 
 /// The same, and an address of the other family where the cluster has both.
-fn own_addresses(host: &str, port: u16, service_cidr: &str) -> anyhow::Result<Vec<IpAddr>> {
-    let towards = own_address(host, port)?;
+pub(crate) fn own_addresses(url: &str, service_cidr: &str) -> anyhow::Result<Vec<IpAddr>> {
+    let (host, port) = server(url)?;
+    let towards = own_address(&host, port)?;
     let mut own = address::own(service_cidr);
     match own.iter_mut().find(|own| own.is_ipv4() == towards.is_ipv4()) {
         Some(same) => *same = towards,

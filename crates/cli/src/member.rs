@@ -20,7 +20,7 @@ use crate::node::{DNS, PROXY};
 
 /// Certificate of the node itself, and the one it serves with.
 pub(crate) const NODE: &str = "node";
-const SERVING: &str = "node-serving";
+pub(crate) const SERVING: &str = "node-serving";
 /// Who approves takes no longer, unless it waits for a person.
 const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often certificates are looked at, and at what part of their life they are renewed.
@@ -153,7 +153,7 @@ impl Member {
     }
 
     /// Renews what is due or missing of the certificates with which this machine asks; whether there was any.
-    async fn renew(&self, ctx: &Context) -> anyhow::Result<bool> {
+    pub(crate) async fn renew(&self, ctx: &Context) -> anyhow::Result<bool> {
         let client = self.client()?;
         let mut renewed = false;
         let own = subject(&self.place.node);

@@ -142,6 +142,12 @@ pub(crate) fn remember(layout: &Layout, what: &str, value: &str) -> anyhow::Resu
     std::fs::write(dir.join(what), value).with_context(|| format!("remember {what}"))
 }
 
+/// The same for the route and the address that a proxy sets for this range of Services.
+pub(crate) fn remember_services(layout: &Layout, service_cidr: &str) -> anyhow::Result<()> {
+    remember(layout, "services", service_cidr)?;
+    remember(layout, "dns", &service_address(service_cidr, DNS_OFFSET)?.to_string())
+}
+
 /// Undoes what [`remember`] wrote down.
 async fn undo(layout: &Layout, ctx: &Context) -> anyhow::Result<()> {
     let read = |what: &str| std::fs::read_to_string(layout.node().join("network").join(what)).ok();
@@ -167,8 +173,7 @@ pub(crate) async fn start(
     ctx: &Context,
 ) -> anyhow::Result<()> {
     let dns_address = service_address(&node.service_cidr, DNS_OFFSET)?;
-    remember(layout, "services", &node.service_cidr)?;
-    remember(layout, "dns", &dns_address.to_string())?;
+    remember_services(layout, &node.service_cidr)?;
     remember(layout, "containerd", &node.containerd)?;
     // Before the DNS server, which binds to it.
     proxy::routes::own_address(dns_address, ctx).await?;

@@ -4,14 +4,14 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
 use client::Client;
 use daemon::Context;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use tokio_util::sync::CancellationToken;
 
-use super::{Args, DATA, Place, SETTINGS};
-use crate::join::{self, API_PORT};
+use super::{Place, SETTINGS};
+use crate::join::API_PORT;
 use crate::layout::Layout;
 use crate::member::Member;
 use crate::{cluster, kubeconfig, members, servers, target};
@@ -20,17 +20,6 @@ use crate::{cluster, kubeconfig, members, servers, target};
 pub(super) const PEER_LISTEN: &str = "IRONCLAD_STORE__PEER__LISTEN";
 /// How long a store that has started may take to answer.
 const STORE_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Gets the cluster's keys, to where the services look for them, and makes this machine known to the store.
-pub(super) fn enroll(args: &Args, layout: &Layout) -> anyhow::Result<()> {
-    ensure!(!layout.kubeconfig().exists(), "a cluster of its own is in {DATA}");
-    let pki = format!("{SETTINGS}/pki");
-    for dir in [DATA, &pki] {
-        std::fs::create_dir_all(dir).with_context(|| format!("create {dir}"))?;
-    }
-    // An empty directory would make a machine that was refused look installed.
-    join::enroll(&args.invitation, layout).inspect_err(|_| drop(std::fs::remove_dir(&pki)))
-}
 
 /// Gives the store its certificate, and returns the variables that open it to other members and make leaders be elected.
 pub(super) fn variables(layout: &Layout, own: IpAddr) -> anyhow::Result<Vec<(String, String)>> {

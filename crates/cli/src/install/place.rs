@@ -211,10 +211,7 @@ impl Place {
         let subject = subject.serving(own.iter().map(ToString::to_string));
         pki.pair("node", &subject, moved)?;
         let layout = self.layout();
-        // What `uninstall --purge` is to undo.
-        node::remember(&layout, "services", services)?;
-        let dns = node::service_address(services, node::DNS_OFFSET)?;
-        node::remember(&layout, "dns", &dns.to_string())?;
+        node::remember_services(&layout, services)?;
         let admin = read_pair(&dir, "admin")?.context("no certificate of the administrator")?;
         let server = format!("https://127.0.0.1:{API_PORT}");
         kubeconfig::write(&layout.kubeconfig(), &server, pki.ca(), &admin)?;
