@@ -20,8 +20,13 @@ use crate::{Config, conntrack, network};
 const ROUND: Duration = Duration::from_millis(400);
 /// A node that misses so many pings in a row is silent.
 const MISSES_MAX: u8 = 4;
+/// After so many rounds, a minute and a half, the control plane has judged a silent node. If its pods are still in Services,
+/// it is pings that do not get through.
+const SILENT_ROUNDS_MAX: u8 = 225;
 /// Nodes whose turn it is in one round. A larger cluster costs no more, and takes longer to notice.
 const ROUND_NODES_MAX: usize = 32;
+/// Packets of one node among which its answer is looked for.
+const PACKETS_MAX: usize = 256;
 /// Echo requests (RFC 792, RFC 4443). The kernel fills in the checksum of the second.
 const ECHO: [u8; 8] = [8, 0, 0xF7, 0xFF, 0, 0, 0, 0];
 const ECHO_SIX: [u8; 8] = [128, 0, 0, 0, 0, 0, 0, 0];
@@ -66,11 +71,12 @@ async fn run(cache: Cache, own: String, tell: watch::Sender<Vec<String>>) {
             moved.mark_changed();
             continue;
         }
+        misses.age();
         let asked: Vec<_> = misses.due(&nodes).into_iter().map(|node| (node, ping(node))).collect();
         tokio::time::sleep(ROUND).await;
         for (node, socket) in asked {
             match socket {
-                Ok(socket) => misses.note(node, socket.recv(&mut [0; 1]).is_ok()),
+                Ok(socket) => misses.note(node, has_answered(node, &socket)),
                 // A failure of ours says nothing of the node.
                 Err(error) => tracing::debug!(%error, %node, "node not pinged"),
             }
@@ -102,10 +108,29 @@ fn ping(node: IpAddr) -> std::io::Result<UdpSocket> {
     Ok(socket)
 }
 
+/// Whether an answer waits. The socket also hears the node's own pings, which it sends even if ours never reach it.
+fn has_answered(node: IpAddr, socket: &UdpSocket) -> bool {
+    let mut packet = [0; 64];
+    let next = |_| socket.recv(&mut packet).ok().map(|length| is_reply(node, &packet[..length]));
+    (0..PACKETS_MAX).map_while(next).any(|reply| reply)
+}
+
+fn is_reply(node: IpAddr, packet: &[u8]) -> bool {
+    const REPLY: u8 = 0;
+    const REPLY_SIX: u8 = 129;
+    let Some(first) = packet.first() else { return false };
+    match node {
+        // Only here the IP header comes with it, and says its length in words.
+        IpAddr::V4(_) => packet.get(usize::from(first & 0xF) * 4) == Some(&REPLY),
+        IpAddr::V6(_) => *first == REPLY_SIX,
+    }
+}
+
 /// Who has missed how many pings in a row.
 #[derive(Default)]
 struct Misses {
-    /// Only of nodes that have answered once: behind a firewall that drops pings, silence means nothing.
+    /// Only of nodes that have answered once: behind a firewall that drops pings, silence means nothing. From [`MISSES_MAX`]
+    /// on they count rounds.
     counts: BTreeMap<IpAddr, u8>,
     /// The place among all nodes at which the last round began.
     turn: usize,
@@ -123,9 +148,18 @@ impl Misses {
     fn note(&mut self, node: IpAddr, answered: bool) {
         if answered {
             self.counts.insert(node, 0);
-        } else if let Some(count) = self.counts.get_mut(&node) {
-            *count = count.saturating_add(1);
+        } else if let Some(count) = self.counts.get_mut(&node).filter(|count| **count < MISSES_MAX)
+        {
+            *count += 1;
         }
+    }
+
+    /// Begins a round. Who has been silent for long is as one that has never answered.
+    fn age(&mut self) {
+        self.counts.retain(|_, count| {
+            *count += u8::from(*count >= MISSES_MAX);
+            *count < SILENT_ROUNDS_MAX
+        });
     }
 
     fn silent(&self) -> impl Iterator<Item = &IpAddr> {
@@ -149,6 +183,25 @@ mod tests {
             let mut misses = Misses::default();
             answers.chars().for_each(|answer| misses.note(node(1), answer == 'X'));
             assert_eq!(misses.silent().count(), silent, "{answers}");
+        }
+    }
+
+    #[test]
+    fn a_ping_of_the_other_node_is_no_answer() {
+        let four = |icmp: [u8; 8]| [&[0x45; 20][..], &icmp[..]].concat();
+        assert!(is_reply(node(1), &four([0; 8])));
+        assert!(!is_reply(node(1), &four(ECHO)));
+        assert!(is_reply(Ipv6Addr::LOCALHOST.into(), &[129, 0]));
+        assert!(!is_reply(Ipv6Addr::LOCALHOST.into(), &ECHO_SIX));
+    }
+
+    #[test]
+    fn a_firewall_that_begins_to_drop_pings_does_not_take_pods_away_for_good() {
+        let mut misses = Misses::default();
+        for round in 0..1000 {
+            misses.age();
+            misses.note(node(1), round == 0);
+            assert_eq!(misses.silent().count(), usize::from((4..225).contains(&round)), "{round}");
         }
     }
 
