@@ -68,6 +68,7 @@ async fn tell(file: &Path, node: bool) -> anyhow::Result<()> {
 
 #[derive(Clone)]
 struct Teller {
+    target: Target,
     rest: Rest,
     /// What comes before each plural in a path.
     places: BTreeMap<String, String>,
@@ -97,7 +98,7 @@ impl Teller {
         ];
         let variables =
             known.map(|(name, value)| (name.to_owned(), value.display().to_string())).into();
-        Ok(Self { rest, places, variables })
+        Ok(Self { target, rest, places, variables })
     }
 
     async fn tell(&mut self, steps: &str) -> anyhow::Result<()> {
@@ -115,6 +116,7 @@ impl Teller {
                 let (name, value) = word(rest);
                 self.variables.insert(name.to_owned(), self.filled(value));
             }
+            ("reconnect", "") => self.rest = self.target.rest().await?,
             ("soon", step) => {
                 while let Err(error) = self.once(step).await {
                     ensure!(began.elapsed() < SOON, error);

@@ -96,3 +96,27 @@ POST pods {$a, spec: {$quick, hostnameOverride: other.example, volumes: [{name: 
   initContainers: [{name: i, $sh, args: [-c, "echo \"K='one two'\" >/v/env"], volumeMounts: [$v]}],
   containers: [{name: c, $idle, env: [{name: E, valueFrom: {fileKeyRef: {volumeName: v, path: env, key: K}}}]}]}}
 soon $in 'echo $(hostname; env | grep ^E=)' -> 0 other.example E=one two
+
+## With OnRootMismatch a volume that is the group's already is left as it is
+POST persistentvolumes {metadata: {name: $ns}, spec: {capacity: {storage: 1Mi}, accessModes: [ReadWriteOnce], storageClassName: $ns,
+  local: {path: $dir/$ns}, nodeAffinity: {required: {nodeSelectorTerms: [{matchExpressions: [{key: kubernetes.io/os, operator: Exists}]}]}}}}
+POST persistentvolumeclaims {$a, spec: {accessModes: [ReadWriteOnce], storageClassName: $ns, resources: {requests: {storage: 1Mi}}}}
+RUN mkdir $dir/$ns; cd $dir/$ns; touch f; chgrp 9 .; chmod 2770 .
+let looks restartPolicy: Never, volumes: [{name: v, persistentVolumeClaim: {claimName: a}}],
+  containers: [{name: c, $sh, args: [-c, stat -c %g /v/f], volumeMounts: [$v]}]
+POST pods {$a, spec: {$looks, securityContext: {fsGroup: 9, fsGroupChangePolicy: OnRootMismatch}}}
+soon GET pods/a/log -> 200 "0"
+POST pods {metadata: {name: b}, spec: {$looks, securityContext: {fsGroup: 9, fsGroupChangePolicy: Always}}}
+soon GET pods/b/log -> 200 "9"
+
+## Immutable sources are mounted, and a new pod sees a new one of the same name
+POST configmaps {$a, immutable: true, data: {k: one}}
+POST secrets {$a, immutable: true, stringData: {k: two}}
+let reads $quick, volumes: [{name: v, configMap: {name: a}}, {name: w, secret: {secretName: a}}],
+  containers: [{name: c, $sh, args: [-c, cat /v/k /w/k; echo; sleep 999], volumeMounts: [$v, $w]}]
+POST pods {$a, spec: {$reads}}
+soon GET pods/a/log -> 200 onetwo
+DELETE configmaps/a
+POST configmaps {$a, immutable: true, data: {k: new}}
+POST pods {metadata: {name: b}, spec: {$reads}}
+soon RUN ironclad exec b -- /sh -c 'cat /v/k' -> 0 new
