@@ -14,6 +14,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use daemon::{Backoff, Context};
+use nix::errno::Errno;
+use nix::mount::MsFlags;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::Pid;
@@ -404,6 +406,15 @@ fn command_line(pid: i32) -> Vec<String> {
     words.map(|word| String::from_utf8_lossy(word).into_owned()).collect()
 }
 
+/// Parts the bind mount at `point`, if there is one, from its source: else what is unmounted below it is unmounted there too.
+pub(crate) fn make_private(point: &Path) -> nix::Result<()> {
+    let none = None::<&str>;
+    match nix::mount::mount(none, point, none, MsFlags::MS_PRIVATE | MsFlags::MS_REC, none) {
+        Err(Errno::ENOENT | Errno::EINVAL) => Ok(()),
+        other => other,
+    }
+}
+
 /// Unmounts whatever is mounted below `dir`, innermost first.
 ///
 /// # Errors
@@ -418,6 +429,12 @@ pub fn unmount_below(dir: &Path) -> anyhow::Result<()> {
     let mounts = table.lines().filter_map(|line| line.split(' ').nth(4));
     let mut points: Vec<String> = mounts.map(|point| point.replace("\\040", " ")).collect();
     points.retain(|point| Path::new(point).starts_with(&dir));
+    for point in points.iter().map(Path::new) {
+        if point.ancestors().nth(2).is_some_and(|above| above.ends_with(crate::volumes::SUB_PATHS))
+        {
+            make_private(point).with_context(|| format!("make {} private", point.display()))?;
+        }
+    }
     points.reverse();
     for point in points {
         nix::mount::umount2(point.as_str(), nix::mount::MntFlags::MNT_DETACH)

@@ -46,7 +46,8 @@ pub use open::env_files;
 const IMAGES: &str = "volumes/kubernetes.io~image";
 /// Notes which volumes were given to a pod's group, below its directory.
 const GIVEN: &str = "given";
-const SUB_PATHS: &str = "volume-subpaths";
+/// Where subpaths are mounted, as `<container>/<number>` below this, below a pod's directory.
+pub(crate) const SUB_PATHS: &str = "volume-subpaths";
 const TOKEN_SECONDS: i64 = 3600;
 /// A token is replaced once it is this old, however long it lives.
 const TOKEN_AGE_MOST: SignedDuration = SignedDuration::from_hours(24);

@@ -120,3 +120,14 @@ DELETE configmaps/a
 POST configmaps {$a, immutable: true, data: {k: new}}
 POST pods {metadata: {name: b}, spec: {$reads}}
 soon RUN ironclad exec b -- /sh -c 'cat /v/k' -> 0 new
+
+## What the node mounts below a subpath stays when the pod goes
+let host $dir/node/$ns
+RUN mkdir -p $host/part/disk
+POST pods {$a, spec: {$quick, volumes: [{name: v, hostPath: {path: $host}}],
+  containers: [{name: c, $idle, volumeMounts: [{name: v, mountPath: /v, subPath: part}]}]}} -> 201 {metadata: {uid: "=>uid"}}
+soon GET pods/a -> 200 $ready
+RUN mount -t tmpfs none $host/part/disk && touch $host/part/disk/f
+DELETE pods/a
+soon RUN test ! -e $dir/node/pods/$uid
+RUN test -e $host/part/disk/f

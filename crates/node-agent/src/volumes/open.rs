@@ -111,6 +111,7 @@ fn make(volume: &File, within: &OwnedFd, name: &Path) -> io::Result<()> {
 /// When the kernel refuses.
 pub(super) fn mount_at(found: OwnedFd, place: &Path) -> io::Result<()> {
     // Of an earlier container of the same name, which has ended.
+    crate::containerd::make_private(place)?;
     if let Err(error) = umount2(place, MntFlags::MNT_DETACH)
         && ![Errno::ENOENT, Errno::EINVAL].contains(&error)
     {
