@@ -116,6 +116,7 @@ async fn running(seen: &Seen, name: &str) -> anyhow::Result<Value> {
 
 async fn inside() -> anyhow::Result<()> {
     machine::output("ip", &["link", "set", "lo", "up"])?;
+    std::fs::write("/proc/sys/vm/nr_hugepages", "2")?;
     let is_back = Path::new(DIR).exists();
     let cluster = Cluster::of(DIR.into());
     if !is_back {
@@ -142,7 +143,8 @@ async fn of_each_class(seen: &Seen) -> anyhow::Result<()> {
     let fixed = json!({"cpu": "500m", "memory": "64Mi"});
     let sleep = &["/demo", "sleep", "600"];
     let guaranteed = pod("guaranteed", &json!({"requests": fixed, "limits": fixed}), sleep);
-    let burstable = json!({"requests": {"cpu": "250m"}, "limits": {"memory": "48Mi"}});
+    let burstable =
+        json!({"requests": {"cpu": "250m"}, "limits": {"memory": "48Mi", "hugepages-2Mi": "2Mi"}});
     seen.create::<Pod>(guaranteed).await?;
     // crun refuses machines that have both kinds of cgroups, so it is tried here.
     let class = json!({"metadata": {"name": "crun"}, "handler": "crun"});
@@ -188,6 +190,9 @@ async fn limits(seen: &Seen) -> anyhow::Result<()> {
             ensure!(weight.is_none_or(|w| w == found.1), "{name}: cpu.weight is {}", found.1);
             ensure!(found.2 == memory, "{name}: memory.max is {}, not {memory}", found.2);
         }
+        let huge: u64 = says(&of_container, "hugetlb.2MB.max")?.parse().context("huge pages")?;
+        let pages = u64::from(name == "burstable");
+        ensure!(huge == pages * 2 * MIB, "{name} may have {huge} bytes in huge pages");
         let spares = |file: &str| says(&of_container, file);
         let spared = (spares("memory.min")?, spares("memory.low")?, spares("memory.high")?);
         let asked = memory.replace("max", "0");

@@ -107,6 +107,7 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
   sandbox_image = "{pause}"
   enable_selinux = {selinux}
   restrict_oom_score_adj = true
+  disable_hugetlb_controller = false
   enable_unprivileged_ports = true
   enable_unprivileged_icmp = true
   netns_mounts_under_state_dir = true
