@@ -248,6 +248,8 @@ impl Pressure {
             // Where the two disks are one, volumes count against their pods whichever threshold is met.
             let shared = (images.disk_bytes, images.inodes) == (machine.disk_bytes, machine.inodes);
             let short = if short == Short::ImageDisk && shared { Short::Disk } else { short };
+            // The node's condition does not wait for the grace period: more pods would make it worse.
+            self.last.extend(soft.map(|_| (short, now)));
             if all > 0 && available < least {
                 lacks.push(Lack { short, available, least, grace_s: Some(1) });
             } else if let (Some((least, grace)), Some(since)) = (soft, since)
@@ -325,9 +327,9 @@ mod tests {
             let graces: Vec<Option<i64>> = lacks.iter().map(|lack| lack.grace_s).collect();
             (graces, pressure.lasting().len())
         };
-        assert_eq!(at(0, 500 << 20), (vec![], 0));
-        assert_eq!(at(50, 2 << 30), (vec![], 0));
-        assert_eq!(at(70, 500 << 20), (vec![], 0), "it had recovered");
+        assert_eq!(at(0, 500 << 20), (vec![], 1));
+        assert_eq!(at(50, 2 << 30), (vec![], 1));
+        assert_eq!(at(70, 500 << 20), (vec![], 1), "it had recovered");
         assert_eq!(at(130, 500 << 20), (vec![None], 1));
         assert_eq!(at(131, 5 << 20), (vec![Some(1)], 1), "the hard threshold");
         assert_eq!(at(431, 2 << 30), (vec![], 1));
