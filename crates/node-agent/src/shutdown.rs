@@ -59,8 +59,9 @@ pub(crate) async fn run(shared: Arc<Shared>, grace: Grace, ctx: Context) -> anyh
 async fn follow(shared: &Shared, grace: Grace) -> anyhow::Result<()> {
     allow(grace.all_s).await.context("have systemd wait for long enough")?;
     let mut lock = Some(hold()?);
+    // Any user of the machine may send such a signal, but not under logind's name.
     let signal =
-        format!("--match=type='signal',interface='{}',member='PrepareForShutdown'", MANAGER[2]);
+        format!("--match=type='signal',sender='{}',member='PrepareForShutdown'", MANAGER[0]);
     let mut news = Command::new("busctl")
         .args(["--system", "--json=short", &signal, "monitor"])
         .stdin(Stdio::null())

@@ -30,7 +30,8 @@ soon GET pods/forks -> 200 {status: {phase: Failed, reason: Evicted, message: "~
 # Scripts stand in for systemd's programs: the lock is a file, and logind's signals are lines of another.
 RUN mkdir $dir/bin; cd $dir/bin; touch ../signals;
   printf '#!/bin/sh\n%s\n' 'touch $dir/inhibited; exec flock -F $dir/inhibited cat' >systemd-inhibit;
-  printf '#!/bin/sh\n%s\n' 'test $1 = get-property && echo t 60000000 || exec tail --pid $PPID -f $dir/signals' >busctl; chmod +x *
+  printf '#!/bin/sh\n%s\n' 'case $* in get-property*) echo t 60000000;; *sender=*) exec tail --pid $PPID -f $dir/signals; esac' >busctl;
+  chmod +x *
 $with shutdown_grace_period_s=60 shutdown_grace_period_critical_pods_s=30 'allowed_unsafe_sysctls = ["kernel.msg*"]'
   container_log_max_size_mib=1 container_log_max_files=3 streaming_connection_idle_timeout_s=4 max_parallel_image_pulls=2 $restart
 reconnect
