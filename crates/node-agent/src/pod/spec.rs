@@ -676,6 +676,23 @@ mod tests {
     }
 
     #[test]
+    fn apparmor_proc_mount_and_strict_groups_are_asked_of_the_runtime() {
+        let spec = serde_json::json!({
+            "securityContext": {"appArmorProfile": {"type": "RuntimeDefault"}, "supplementalGroupsPolicy": "Strict"},
+            "containers": [{"name": "plain"}, {"name": "own", "securityContext": {
+                "procMount": "Unmasked", "appArmorProfile": {"type": "Localhost", "localhostProfile": "p"},
+            }}],
+        });
+        let spec: PodSpec = serde_json::from_value(spec).unwrap();
+        let of = |at: usize| security(&pod(spec.clone()), &spec, &spec.containers[at], &Ok(0));
+        let (plain, own) = (of(0).unwrap(), of(1).unwrap());
+        assert_eq!(plain.apparmor, Some(Profile::RuntimeDefault));
+        assert_eq!(own.apparmor, Some(Profile::Localhost("p".into())));
+        assert!(plain.strict_groups && !plain.masked_paths.is_empty());
+        assert!(own.masked_paths.is_empty() && own.read_only_paths.is_empty());
+    }
+
+    #[test]
     fn the_cluster_comes_first_in_dns() {
         let dns = sandbox(&pod(PodSpec::default()), &node(), 0).dns.unwrap();
         assert_eq!(dns.servers, ["10.96.0.10"]);
