@@ -194,12 +194,15 @@ impl Agent {
         self.shared.cache.synced().await;
         loop {
             let evictions = pressure::look(&self.shared, data_dir, &mut pressure).await;
+            // Just after our start a pod may have no worker yet to hear of it.
+            let heard = evictions.iter().all(|of| self.shared.inboxes.lock().contains_key(&of.uid));
+            let wait = if heard { pressure::PERIOD } else { pressure::PERIOD / 10 };
             evictions.into_iter().for_each(|eviction| self.shared.evict(eviction));
             // Pods that have ended weigh nothing any more.
             if let Err(error) = self.shared.weigh() {
                 tracing::debug!(%error, "classes of pods keep their weights");
             }
-            tokio::time::sleep(daemon::jitter(pressure::PERIOD)).await;
+            tokio::time::sleep(daemon::jitter(wait)).await;
         }
     }
 
