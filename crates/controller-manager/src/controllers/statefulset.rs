@@ -404,7 +404,9 @@ impl<'a> Turn<'a> {
             .collect();
         extra.sort_by_key(|(number, _)| std::cmp::Reverse(*number));
         let all = self.pods.iter().map(|p| &**p);
-        let unwell = all.filter(|pod| !self.available(pod));
+        // One that has ended never gets well: to wait for that would be for ever.
+        let is_unwell = |pod: &Pod| !self.available(pod) && !is_ended(pod);
+        let unwell = all.filter(|pod| is_unwell(pod));
         let first_unwell = unwell.min_by_key(|pod| ordinal(self.set, pod));
         let first_unwell = first_unwell.and_then(|pod| pod.metadata.uid.as_deref());
         for (_, pod) in extra {
@@ -415,7 +417,7 @@ impl<'a> Turn<'a> {
                 continue;
             }
             let first = first_unwell == pod.metadata.uid.as_deref();
-            if self.in_order() && !self.available(pod) && !first {
+            if self.in_order() && is_unwell(pod) && !first {
                 return (plan, false);
             }
             plan = self.delete(plan, pod);

@@ -186,6 +186,17 @@ fn a_roll_goes_from_the_highest_number_down() {
 }
 
 #[test]
+fn failed_pods_do_not_keep_it_from_shrinking() {
+    let mut cluster = cluster(3, json!({}));
+    cluster.steps(4);
+    for pod in &mut cluster.pods[1..] {
+        Arc::make_mut(pod).status = serde_json::from_value(json!({"phase": "Failed"})).unwrap();
+    }
+    cluster.set.spec.as_mut().unwrap().replicas = Some(1);
+    assert_eq!(cluster.steps(2), ["0a 1a", "0a"]);
+}
+
+#[test]
 fn a_partition_keeps_the_lower_numbers_as_they_were() {
     let mut cluster = cluster(
         3,
