@@ -165,10 +165,12 @@ async fn a_definition_takes_no_built_in_name_and_ends_with_its_last_object() {
     ask(&admin, &format!("GET {RBAC}/clusterroles/admin"), "", 200).await;
 
     let metadata = json!({"name": "t", "finalizers": ["example.com/hold"]});
-    let toy = json!({"apiVersion": "example.com/v1", "kind": "Toy", "metadata": metadata, "size": null, "free": [1]});
+    let mut toy = json!({"apiVersion": "example.com/v1", "kind": "Toy", "metadata": metadata, "size": null, "free": [1]});
     let applying = admin.with("content-type", "application/apply-patch+yaml");
-    let made = ask(&applying, &format!("PATCH {toys}/t?fieldManager=m"), &toy, 201).await;
-    assert_eq!((made.get("size"), &made["free"]), (None, &toy["free"]));
+    let apply = format!("PATCH {toys}/t?fieldManager=m");
+    ask(&applying, &apply, &toy, 422).await;
+    toy["size"] = json!("small");
+    assert_eq!(ask(&applying, &apply, &toy, 201).await["free"], toy["free"]);
 
     let mut events = Events::watch(
         &admin,
