@@ -124,7 +124,7 @@ fn field_expr(name: &str, words: &[String], index: &BTreeMap<String, usize>) -> 
     format!(
         "Field {{ name: Cow::Borrowed({name:?}), numbers: Cow::Borrowed(&[{number}]), shape: {}, required: {}, \
          pointer: {}, keep: {}, nullable: false, list: {list}, declared_atomic: {}, atomic: {}, granular: {}, patch_merge: {}, \
-         patch_retain_keys: {}, merge_key: Cow::Borrowed({:?}), default: Cow::Borrowed({:?}), \
+         patch_retain_keys: {}, patch_replace: {}, merge_key: Cow::Borrowed({:?}), default: Cow::Borrowed({:?}), \
          values: {} }}",
         shape(ty, index),
         has("required"),
@@ -135,6 +135,7 @@ fn field_expr(name: &str, words: &[String], index: &BTreeMap<String, usize>) -> 
         has("granular"),
         has("merge") || !value("merge=").is_empty(),
         has("retainKeys"),
+        has("replace"),
         value("merge="),
         value("default="),
         strs(value("enum=")),
@@ -171,7 +172,7 @@ fn shape(ty: &str, index: &BTreeMap<String, usize>) -> String {
                 "Shape::{wrapper}(Ref::Static(&Field {{ name: Cow::Borrowed(\"\"), numbers: Cow::Borrowed(&[]), \
                  shape: {inner}, required: false, pointer: false, keep: false, nullable: false, \
                  list: ListType::Atomic, declared_atomic: false, atomic: false, granular: false, patch_merge: false, patch_retain_keys: \
-                 false, merge_key: Cow::Borrowed(\"\"), default: Cow::Borrowed(\"\"), values: \
+                 false, patch_replace: false, merge_key: Cow::Borrowed(\"\"), default: Cow::Borrowed(\"\"), values: \
                  Cow::Borrowed(&[]) }}))"
             );
         }

@@ -3,10 +3,10 @@
 # for the right thing. BUILD is cargo's directory `debug`. What is only ours, or newer than that Kubernetes, fails. Needs root.
 set -euo pipefail
 
-# The test starts and ends its cluster with `ironclad up|down --data-dir DIR ...`: this file is that program too.
+# The test starts and ends its cluster with `ironclad up|down ... --data-dir DIR`: this file is that program too.
 up() {
-    local port=${*: -1} pki=$3/pki
-    cd "$3"
+    local port=${*: -3:1} pki=${*: -1}/pki
+    cd "${*: -1}"
     exec >ironclad.log 2>&1
     "$BUILD/ironclad-pki" pki 127.0.0.1
     start() { "$KUBERNETES_BIN/$1" "${@:2}" & echo $! >>pids; }
@@ -33,7 +33,7 @@ END
 
 case ${0##*/}:$1 in
 ironclad:up) up "$@" ;;
-ironclad:down) xargs kill -9 <"$3/pids" ;;
+ironclad:down) xargs kill -9 <"${*: -1}/pids" ;;
 ironclad:*) echo "Kubernetes has no such command" && exit 1 ;;
 *)
     BUILD=$(readlink -f "$1") && export BUILD

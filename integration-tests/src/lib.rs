@@ -150,11 +150,12 @@ impl Cluster {
     }
 
     fn ironclad(&self, arguments: &[&str]) -> anyhow::Result<Output> {
+        let own = arguments.iter().take_while(|argument| **argument != "--").count();
         let output = Command::new(program("ironclad")?)
-            .args(&arguments[..1])
+            .args(&arguments[..own])
             .arg("--data-dir")
             .arg(self.dir())
-            .args(&arguments[1..])
+            .args(&arguments[own..])
             .output()?;
         if !output.status.success() {
             bail!(

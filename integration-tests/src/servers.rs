@@ -160,6 +160,12 @@ impl Servers {
         format!("127.0.0.1:{}", self.ports[2 + at])
     }
 
+    /// Where the store listens for clients.
+    #[must_use]
+    pub fn store_address(&self) -> String {
+        format!("127.0.0.1:{}", self.ports[0])
+    }
+
     /// The memory that a server has.
     ///
     /// # Errors

@@ -6,3 +6,4 @@ mod extensions;
 mod hostile;
 mod operator;
 mod placement;
+mod protocol;

@@ -402,6 +402,9 @@ async fn custom_resources_are_shown_in_any_version() {
     };
     let made = stage.create(&path("v2"), end("v2", "one", json!({"host": "a", "port": "1"}))).await;
     assert_eq!((&made["host"], &made["port"]), (&"a".into(), &"1".into()), "{made}");
+    let tried = end("v2", "tried", json!({"host": "t", "port": "3"}));
+    let tried = stage.create(&format!("{}?dryRun=All", path("v2")), tried).await;
+    assert_eq!((&tried["host"], &tried["port"]), (&"t".into(), &"3".into()), "{tried}");
     let (_, old) = stage.get(&format!("{}/one", path("v1"))).await;
     assert_eq!((&old["hostPort"], &old["host"]), (&"a:1".into(), &Value::Null), "{old}");
 

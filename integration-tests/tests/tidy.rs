@@ -9,16 +9,16 @@ use integration_tests::source::{files, sources};
 /// Each crate, how many thousand lines without tests it may have, and the crates of ours that it may depend on. Where a
 /// budget is not the first one planned, the reason is in ADR 7.
 const CRATES: &[(&str, f64, &[&str])] = &[
-    ("api", 28.65, &[]),
+    ("api", 28.9, &[]),
     ("wire", 0.1, &[]),
     ("auth", 1.25, &[]),
     ("daemon", 2.65, &["auth"]),
     ("client", 3.5, &["api", "wire", "daemon"]),
     ("store", 12.35, &["wire", "daemon"]),
-    ("apiserver", 16.9, &["api", "wire", "auth", "daemon"]),
-    ("scheduler", 7.8, &["api", "client", "daemon", "wire"]),
-    ("controller-manager", 12.6, &["api", "client", "daemon", "auth", "wire"]),
-    ("node-agent", 19.5, &["api", "client", "daemon", "auth", "wire"]),
+    ("apiserver", 17.1, &["api", "wire", "auth", "daemon"]),
+    ("scheduler", 8.0, &["api", "client", "daemon", "wire"]),
+    ("controller-manager", 12.7, &["api", "client", "daemon", "auth", "wire"]),
+    ("node-agent", 19.7, &["api", "client", "daemon", "auth", "wire"]),
     ("proxy", 6.3, &["api", "client", "daemon"]),
     ("dns", 1.3, &["api", "client", "daemon"]),
     ("ingress", 1.5, &["api", "client", "daemon"]),

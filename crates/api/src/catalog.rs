@@ -66,6 +66,8 @@ pub enum Generation {
     None,
     /// With each change of anything but metadata and status.
     Spec,
+    /// The same, but a new object has none.
+    SpecFromZero,
     /// As `Spec`, and with changes of annotations (deployments).
     SpecAndAnnotations,
     /// As `Spec`, and with changes of labels (EndpointSlices).

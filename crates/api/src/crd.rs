@@ -244,6 +244,8 @@ fn columns(version: &Value) -> Vec<Column> {
     out
 }
 
+const FREE: &str = "x-kubernetes-preserve-unknown-fields";
+
 /// The type of a whole custom object.
 fn root_type(kind: &str, openapi: &Value) -> Type {
     let mut ty = object_type(kind, openapi, 0);
@@ -270,7 +272,7 @@ fn object_type(name: &str, s: &Value, depth: usize) -> Type {
     let mut ty = Type {
         name: owned(name),
         fields: Fields::of(fields),
-        preserve_unknown: s["x-kubernetes-preserve-unknown-fields"].as_bool() == Some(true),
+        preserve_unknown: s[FREE].as_bool() == Some(true),
         embedded: is_embedded(s),
         atomic: s["x-kubernetes-map-type"].text() == "atomic",
         gvk: None,
@@ -314,7 +316,7 @@ fn shape(name: &str, s: &Value, depth: usize) -> Shape {
         "integer" => Shape::Int64,
         "number" => Shape::Number,
         "boolean" => Shape::Bool,
-        "array" => Shape::List(Ref::from(field("", &s["items"], depth + 1))),
+        "array" => Shape::List(Ref::from(field("", &items(s), depth + 1))),
         "object" => match &s["additionalProperties"] {
             v @ Value::Object(_) => Shape::Map(Ref::from(field("", v, depth + 1))),
             Value::Bool(true) => {
@@ -324,11 +326,20 @@ fn shape(name: &str, s: &Value, depth: usize) -> Shape {
             }
             _ => Shape::Object(Ref::from(object_type(name, s, depth))),
         },
-        _ if s["x-kubernetes-preserve-unknown-fields"].as_bool() == Some(true) => {
+        _ if s[FREE].as_bool() == Some(true) => {
             Shape::Object(Ref::from(object_type(name, s, depth)))
         }
         _ => Shape::Json,
     }
+}
+
+/// The schema of a list's items, which keep unknown fields if the list does.
+pub(crate) fn items(list: &Value) -> Cow<'_, Value> {
+    let mut items = Cow::Borrowed(&list["items"]);
+    if list[FREE].as_bool() == Some(true) {
+        items.to_mut().set(FREE, true);
+    }
+    items
 }
 
 /// Checks a custom object against its version's OpenAPI schema. What was there before may stay as it is.

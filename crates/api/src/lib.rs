@@ -19,6 +19,7 @@ pub mod columns;
 pub mod crd;
 pub mod defaults;
 pub mod error;
+pub mod features;
 pub mod intstr;
 pub mod jsonpath;
 pub mod meta;

@@ -338,6 +338,7 @@ fn field_schema(f: &Field, need: &mut dyn FnMut(&str)) -> Value {
         (true, true) => "merge,retainKeys",
         (true, false) => "merge",
         (false, true) => "retainKeys",
+        (false, false) if f.patch_replace => "replace",
         (false, false) => "",
     };
     if !strategy.is_empty() {

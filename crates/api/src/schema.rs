@@ -161,6 +161,8 @@ pub struct Field {
     pub patch_merge: bool,
     /// Strategic merge: absent members are dropped.
     pub patch_retain_keys: bool,
+    /// Strategic merge: an object is replaced as a whole.
+    pub patch_replace: bool,
     /// Strategic merge: the key of a merged list.
     pub merge_key: Str,
     /// Default as JSON text; empty for none.
@@ -186,6 +188,7 @@ impl Field {
             granular: false,
             patch_merge: false,
             patch_retain_keys: false,
+            patch_replace: false,
             merge_key: Cow::Borrowed(""),
             default: Cow::Borrowed(""),
             values: Cow::Borrowed(&[]),

@@ -41,7 +41,7 @@ pub fn prepare_for_create(object: &mut Value, resource: &Resource, birth: Birth<
     }
     meta::set(object, "uid", birth.uid);
     meta::set(object, "creationTimestamp", time::format(birth.now));
-    if resource.generation != Generation::None {
+    if !matches!(resource.generation, Generation::None | Generation::SpecFromZero) {
         meta::set(object, "generation", 1_i64);
     }
     if resource.status_reset && resource.resets_status_on_create {
@@ -126,6 +126,9 @@ pub fn prepare_for_status_update(new: &mut Value, old: &Value, resource: &Resour
     let kept: &[&str] = match resource.plural.as_ref() {
         "pods" => &["ownerReferences", "deletionTimestamp", "deletionGracePeriodSeconds"],
         "deployments" => &["labels"],
+        "apiservices" | "resourceclaims" | "volumeattachments" => {
+            &["annotations", "finalizers", "labels", "ownerReferences"]
+        }
         _ => &[],
     };
     for field in kept {
@@ -197,7 +200,7 @@ fn generation_counts(new: &Value, old: &Value, resource: &Resource) -> bool {
     let annotations = |v: &Value| v["metadata"]["annotations"].clone();
     match resource.generation {
         Generation::None => false,
-        Generation::Spec => desired_differs(new, old, resource),
+        Generation::Spec | Generation::SpecFromZero => desired_differs(new, old, resource),
         Generation::SpecAndLabels => {
             desired_differs(new, old, resource)
                 || new["metadata"]["labels"] != old["metadata"]["labels"]

@@ -471,6 +471,7 @@ impl Objects for Service {
             options: DeleteOptions {
                 grace_s: ask.grace_period_seconds,
                 propagation: non_empty(ask.propagation_policy),
+                dry_run: ask.dry_run,
                 ..DeleteOptions::default()
             },
         };

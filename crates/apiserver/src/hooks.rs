@@ -130,6 +130,9 @@ fn date_conditions(api: &Api, request: &mut Value, old: Option<&Value>) {
 fn volume_phase(api: &Api, volume: &mut Value, old: Option<&Value>) {
     let phase = |v: &Value| v["status"]["phase"].clone();
     let at = ["status", "lastPhaseTransitionTime"];
+    if let Some(then) = old.and_then(|old| old.at(&at)).filter(|_| volume.at(&at).is_none()) {
+        volume.set_at(&at, then.clone());
+    }
     let noted = old.is_some_and(|old| volume.at(&at) != old.at(&at));
     if !noted && old.is_none_or(|old| phase(old) != phase(volume)) {
         volume.set_at(&at, api::time::format(api.clock.now()));

@@ -13,7 +13,7 @@ use tonic::body::Body as HttpBody;
 use crate::layers::authenticate::impersonate;
 use crate::layers::rbac::Attributes;
 use crate::registry::Api;
-use crate::request::{Action, Body, Request};
+use crate::request::{Action, Body, Outcome, Request};
 
 mod body;
 mod discovery;
@@ -61,6 +61,7 @@ async fn answer(
     body: &mut HttpBody,
     accept: Option<&str>,
 ) -> Result<HttpResponse, ApiError> {
+    upgrade::move_token(parts);
     let user = api.authenticator.user(parts)?;
     let path = parts.uri.path().to_owned();
     let target = path::parse(&path);
@@ -143,7 +144,7 @@ async fn resource(
 async fn perform(
     api: &Arc<Api>,
     ctx: &daemon::Context,
-    parts: &Parts,
+    parts: &mut Parts,
     body: &mut HttpBody,
     request: &mut Request,
     verb: &'static str,
@@ -164,7 +165,7 @@ async fn perform(
     let deprecated = Some(request.resource.deprecation.to_string());
     request.warnings.add(deprecated.filter(|d| !d.is_empty()));
     let mut response = match api.run(request).await {
-        Ok(crate::request::Outcome::Watch(watcher)) => watch::answer(api, ctx, *watcher, accepted)?,
+        Ok(Outcome::Watch(watcher)) => watch::answer(api, ctx, parts, *watcher, accepted, query)?,
         Ok(outcome) => render::outcome(api, request, outcome, accepted, query).await?,
         Err(error) => render::error(&error, accept),
     };

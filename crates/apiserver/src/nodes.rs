@@ -48,12 +48,22 @@ impl Nodes {
         Self { cache, tls, local: local.0.clone(), remote: Mutex::default() }
     }
 
-    /// A client of the agent on `node`.
+    /// A client of the agent on `node` for one stream, with a connection of its own: a few whose readers stall would use up
+    /// the window of one that they share.
+    ///
+    /// # Errors
+    /// As [`Nodes::client`].
+    pub(crate) fn session(&self, node: &str) -> Result<Agent, ApiError> {
+        let local = self.local.lock().get(node).cloned();
+        local.map_or_else(|| self.connect(&self.url(node)?), Ok).map(agent)
+    }
+
+    /// A client of the agent on `node`, for short calls.
     ///
     /// # Errors
     /// 404 for a node that is not there, 500 for one that says no address.
     pub(crate) fn client(&self, node: &str) -> Result<Agent, ApiError> {
-        Ok(NodeClient::new(self.channel(node)?).max_decoding_message_size(MESSAGE_BYTES_MAX))
+        self.channel(node).map(agent)
     }
 
     /// The way to a node's agent.
@@ -65,7 +75,12 @@ impl Nodes {
         local.map_or_else(|| self.remote(node), Ok)
     }
 
-    fn remote(&self, node: &str) -> Result<Channel, ApiError> {
+    fn connect(&self, url: &str) -> Result<Channel, ApiError> {
+        let channel = daemon::channel::connect(url, self.tls.as_ref());
+        channel.map_err(|error| ApiError::Internal(format!("{error:#}")))
+    }
+
+    fn url(&self, node: &str) -> Result<String, ApiError> {
         let entry = self.cache.shelf("minions").get(node).ok_or_else(|| ApiError::NotFound {
             resource: api::error::ResourceName::new("", "nodes"),
             name: node.to_owned(),
@@ -80,12 +95,15 @@ impl Nodes {
             .int_at(&["status", "daemonEndpoints", "kubeletEndpoint", "Port"])
             .filter(|port| *port > 0)
             .unwrap_or(10250);
-        let url = format!("https://{}", crate::services::joined(host, port));
+        Ok(format!("https://{}", crate::services::joined(host, port)))
+    }
+
+    fn remote(&self, node: &str) -> Result<Channel, ApiError> {
+        let url = self.url(node)?;
         if let Some(channel) = self.remote.lock().get(&url) {
             return Ok(channel.clone());
         }
-        let channel = daemon::channel::connect(&url, self.tls.as_ref())
-            .map_err(|error| ApiError::Internal(format!("{error:#}")))?;
+        let channel = self.connect(&url)?;
         let mut remote = self.remote.lock();
         if remote.len() >= CHANNELS_MAX {
             remote.clear();
@@ -93,6 +111,10 @@ impl Nodes {
         remote.insert(url, channel.clone());
         Ok(channel)
     }
+}
+
+fn agent(channel: Channel) -> Agent {
+    NodeClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX)
 }
 
 /// Where a container runs.

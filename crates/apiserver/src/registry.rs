@@ -251,7 +251,11 @@ impl Api {
         if version.is_empty() {
             return self.catch_up().await;
         }
-        let asked = list::parse_version(version)?;
+        self.reach_revision(list::parse_version(version)?).await
+    }
+
+    /// The same for a number; 504 if that is yet to come.
+    pub(crate) async fn reach_revision(&self, asked: i64) -> Result<i64, ApiError> {
         if asked > 0 && !self.cache.wait(asked).await {
             let (asked, current) = (asked.unsigned_abs(), self.cache.revision().unsigned_abs());
             return Err(ApiError::VersionTooLarge { asked, current });

@@ -7,9 +7,6 @@ use k8s_openapi::api::core::v1::{
     Node, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, PodSpec, Taint, Toleration,
 };
 
-/// The one declared feature of nodes (KEP-5328) that decides where pods go in Kubernetes 1.36, alpha features aside.
-pub const RESTARTS_ALL: &str = "RestartAllContainersOnContainerExits";
-
 /// Whether one of these tolerations covers a taint.
 #[must_use]
 pub fn tolerates(tolerations: &[Toleration], taint: &Taint) -> bool {

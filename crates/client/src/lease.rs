@@ -127,6 +127,9 @@ fn decide(lease: Option<&Lease>, age: Duration, election: &Election, now: Timest
 }
 
 /// Leads whenever it can: runs `work` while the lease is held, until shutdown.
+///
+/// # Panics
+/// When `work` does, after the lease is given up.
 pub async fn lead<F, W>(client: &Client, election: &Election, ctx: &Context, mut work: F)
 where
     F: FnMut(CancellationToken) -> W,
@@ -139,10 +142,16 @@ where
         tracing::info!(lease = election.name, identity = election.identity, "leading");
         let leading = ctx.shutdown.child_token();
         let working = ctx.tasks.job(work(leading.clone()));
-        hold(client, election, ctx).await;
-        leading.cancel();
-        if let Err(error) = working.await {
-            tracing::error!(lease = election.name, %error, "the leader's work failed");
+        let holding = async {
+            hold(client, election, ctx).await;
+            leading.cancel();
+            Ok(())
+        };
+        if let Err(error) = tokio::try_join!(working, holding) {
+            // Who does nothing must not keep the others from it.
+            leading.cancel();
+            release(client, election).await;
+            std::panic::resume_unwind(error.try_into_panic().unwrap_or_else(|end| Box::new(end)));
         }
         if !ctx.shutdown.is_cancelled() {
             tracing::warn!(lease = election.name, "lost the lease");

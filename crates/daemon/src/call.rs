@@ -14,6 +14,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use parking_lot::Mutex;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{WebPkiServerVerifier, verify_server_name};
+use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::server::ParsedCertificate;
 use rustls::{
@@ -224,6 +225,19 @@ struct Verifier {
     authorities: Vec<CertificateDer<'static>>,
 }
 
+type Signed = Result<HandshakeSignatureValid, rustls::Error>;
+
+impl Verifier {
+    /// The signature of a key that nobody vouches for proves nothing. Checking it would refuse certificates of version 1, as
+    /// `openssl x509 -req` makes them.
+    fn signed(&self, check: impl FnOnce(&WebPkiSupportedAlgorithms) -> Signed) -> Signed {
+        match self.usual {
+            Some(_) => check(&default_provider().signature_verification_algorithms),
+            None => Ok(HandshakeSignatureValid::assertion()),
+        }
+    }
+}
+
 impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
         &self,
@@ -251,9 +265,8 @@ impl ServerCertVerifier for Verifier {
         message: &[u8],
         cert: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let known = default_provider().signature_verification_algorithms;
-        rustls::crypto::verify_tls12_signature(message, cert, signed, &known)
+    ) -> Signed {
+        self.signed(|known| rustls::crypto::verify_tls12_signature(message, cert, signed, known))
     }
 
     fn verify_tls13_signature(
@@ -261,9 +274,8 @@ impl ServerCertVerifier for Verifier {
         message: &[u8],
         cert: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let known = default_provider().signature_verification_algorithms;
-        rustls::crypto::verify_tls13_signature(message, cert, signed, &known)
+    ) -> Signed {
+        self.signed(|known| rustls::crypto::verify_tls13_signature(message, cert, signed, known))
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -166,3 +166,11 @@ PATCH $csrs/a/approval {status: {conditions: [{type: Denied, status: "True"}]}} 
 let add as ca JSONPATCH $csrs/a/status [{op: add, path: /status/conditions/-, value: {status: "True", type
 $add: Failed}}] -> 403 {message: "~not permitted to sign"}
 $add: Queued}}] -> 403
+
+## One can ask what one may do in a namespace, and what another may
+let reviews /apis/authorization.k8s.io/v1
+let may POST $reviews/namespaces/$ns/localsubjectaccessreviews {spec: {user: eve, resourceAttributes: {namespace: $ns, resource: pods, verb
+$author
+soon as eve POST $reviews/selfsubjectrulesreviews {spec: {namespace: $ns}} -> 201 {status: {resourceRules: [$pods, "..."]}}
+$may: list}}} -> 201 {status: {allowed: true}}
+$may: get}}} -> 201 {status: {allowed: false}}

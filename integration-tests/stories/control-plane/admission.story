@@ -137,3 +137,43 @@ $try: {$pod, serviceAccountName: a, automountServiceAccountToken: true}} -> 201 
 POST serviceaccounts {metadata: {name: a, annotations: {kubernetes.io/enforce-mountable-secrets: "true"}}, secrets: [{name: s}]}
 $try: {$pod, serviceAccountName: a, volumes: [{name: v, secret: {secretName: s}}]}}
 $try: {$pod, serviceAccountName: a, volumes: [{name: v, secret: {secretName: t}}]}} -> 403
+
+## A pod is resized as a whole only on a node that declares it
+# Since Kubernetes 1.36.
+let whole PATCH pods/a/resize {spec: {resources: {requests: {cpu: 200m}}}}
+POST nodes {metadata: {name: $ns}, status: {allocatable: {cpu: 2}}}
+POST pods {$a, spec: {nodeName: $ns, resources: {requests: {cpu: 100m}}, $pod}}
+soon $whole -> 403 {message: "~requires features InPlacePodLevelResourcesVerticalScaling which are not available on node"}
+PATCH nodes/$ns/status {status: {declaredFeatures: [InPlacePodLevelResourcesVerticalScaling]}}
+soon $whole
+
+## A pod is labelled with its node's zone, whether it comes with the node or is bound to it
+# Since Kubernetes 1.35.
+let zoned {metadata: {labels: {topology.kubernetes.io/zone: z}}}
+POST nodes {metadata: {name: $ns, labels: {topology.kubernetes.io/zone: z}}}
+soon $try: {nodeName: $ns, $pod}} -> 201 $zoned
+POST pods {$a, spec: {schedulerName: none, $pod}}
+POST pods/a/binding {apiVersion: v1, kind: Binding, $a, target: {name: $ns}}
+GET pods/a -> 200 $zoned
+
+## One priority class is the default
+POST priorityclasses {metadata: {name: $ns}, value: 0, globalDefault: true}
+soon $try: {$pod}} -> 201 {spec: {priorityClassName: $ns}}
+POST priorityclasses {$a, value: 1, globalDefault: true} -> 403 {message: "~Only one default can exist"}
+
+## A claim that is older than a limit range can be deleted
+POST $pvcs {$a, spec: {$claim}}
+POST limitranges {$a, spec: {limits: [{type: PersistentVolumeClaim, max: {storage: 1Gi}}]}}
+soon POST $pvcs?dryRun=All {metadata: {name: b}, spec: {$claim}} -> 403
+DELETE $pvcs/a
+soon GET $pvcs/a -> 404
+
+## A name is made up after what may change or refuse the object
+POST pods {metadata: {generateName: web-}, spec: {serviceAccountName: none, $pod}} -> 403 {message: '~pods "web-" is forbidden'}
+POST namespaces?dryRun=All {metadata: {generateName: n-}} -> 201 {metadata: {name: "=>made"}}
+POST namespaces?dryRun=All {metadata: {generateName: n-}} -> 201 {metadata: {labels: {kubernetes.io/metadata.name: "~n-"}}}
+
+## A pod with limits of its own asks for what its containers ask for
+let asks image: i, resources: {requests: {cpu: 100m, memory: 1Mi}}
+$try: {resources: {limits: {cpu: 2}}, containers: [{name: c, $asks}], initContainers: [{name: s, restartPolicy: Always, $asks}]}}
+  -> 201 {spec: {resources: {requests: {cpu: 200m, memory: 2Mi}}}}

@@ -136,3 +136,30 @@ POST $crd {metadata: {name: fs.e.io}, spec: {group: e.io, scope: Cluster, names:
 soon GET $crd/fs.e.io -> 200 {status: {conditions: [{type: NamesAccepted, status: "False"}, "..."]}}
 DELETE $crd/es.e.io
 soon GET /apis/e.io/v1/fs
+
+## Clients of OpenAPI v2 are told nothing of what may be null or have any field
+let known type: object, properties: {a: {type: string}}
+POST customresourcedefinitions {metadata: {name: looses.v2.io}, spec: {group: v2.io, scope: Cluster, names: {plural: looses, kind: Loose},
+  versions: [{name: v1, served: true, storage: true, schema: {openAPIV3Schema: {type: object, required: [void, open], properties: {
+  void: {$known, nullable: true}, open: {$known, x-kubernetes-preserve-unknown-fields: true}, other: {type: string, not: {enum: [a]}}}}}}]}}
+soon GET /openapi/v2 -> 200 {definitions: {io.v2.v1.Loose: {required: [open], properties: {
+  void: {type: null, properties: null}, open: {type: null, properties: null}, other: {type: string, not: null}}}}}
+
+## Lists keep unknown fields, null is not there, and a field may be called kind
+POST $crd {metadata: {name: gs.g.io}, spec: {group: g.io, scope: Cluster, names: {plural: gs, kind: G}, versions: [{$v1, schema: {openAPIV3Schema:
+  {type: object, properties: {spec: {type: object, x-kubernetes-validations: [{rule: "!has(self.void)"}], properties: {
+  void: {type: string, nullable: true}, kind: {type: array, items: {type: string, nullable: true}},
+  open: {type: array, x-kubernetes-preserve-unknown-fields: true, items: {type: object}}}}}}}}]}}
+soon POST /apis/g.io/v1/gs {apiVersion: g.io/v1, kind: G, metadata: {name: a}, spec: {void: null, kind: [null], open: [{a: 1}]}}
+  -> 201 {spec: {kind: [null], open: [{a: 1}]}}
+POST /apis/g.io/v1/gs {apiVersion: g.io/v1, kind: G, metadata: {name: b}, spec: {void: a}} -> 422
+
+## Rules work with optional values
+POST $crd {metadata: {name: hs.h.io}, spec: {group: h.io, scope: Cluster, names: {plural: hs, kind: H}, versions: [{$v1, schema: {openAPIV3Schema:
+  {type: object, properties: {ns: {type: array, maxItems: 9, items: {type: integer}}, o: {type: object, properties: {a: {type: string}}}},
+  x-kubernetes-validations: [{rule: "self.?ns.optMap(ns, ns[0] < ns[1]).orValue(true) && !has(self.?o.a)"},
+  {rule: "[2, 1].first().value() == 2"},
+  {rule: "isURL('https://a/{b} c') && !isURL('https://a b') && !format.dns1123LabelPrefix().validate('a-').hasValue()"}]}}}]}}
+soon POST /apis/h.io/v1/hs {apiVersion: h.io/v1, kind: H, metadata: {name: a}, ns: [1, 2]}
+POST /apis/h.io/v1/hs {apiVersion: h.io/v1, kind: H, metadata: {name: b}, ns: [2, 1]} -> 422
+POST /apis/h.io/v1/hs {apiVersion: h.io/v1, kind: H, metadata: {name: b}, o: {a: b}} -> 422

@@ -126,3 +126,10 @@ POST secrets {metadata: {name: b, finalizers: [orphan], ownerReferences: [{apiVe
 POST secrets {metadata: {name: c, ownerReferences: [{apiVersion: v1, kind: Secret, name: b, uid: $uid}]}}
 DELETE secrets/a
 soon GET secrets -> 200 {items: [{metadata: {name: c, ownerReferences: null}}]}
+
+## Python's True orphans, too
+POST secrets {metadata: {name: a}} -> $made
+POST configmaps {metadata: {name: b, ownerReferences: [{apiVersion: v1, kind: Secret, name: a, uid: $uid}]}}
+DELETE secrets/a?orphanDependents=True
+soon GET secrets/a -> 404
+still GET configmaps/b -> 200 {metadata: {ownerReferences: null}}

@@ -51,3 +51,21 @@ GET services/a -> 200 {spec: {ports: [{}, {nodePort: $node}]}}
 ## A headless service stays so
 POST services {$a, spec: {clusterIP: None, $port}} -> 201 {spec: {clusterIPs: [None], ipFamilyPolicy: RequireDualStack}}
 PATCH services/a {spec: {type: NodePort}} -> 422
+
+## Type and ports change together, and a name has no traffic policy
+POST services {$a, spec: {type: NodePort, ports: [{name: a, port: 1}, {name: b, port: 2}]}}
+STRATEGIC services/a {spec: {type: ClusterIP, ports: [{name: c, port: 3}]}} -> 200 "!~nodePort"
+PATCH services/a {spec: {type: ExternalName, externalName: a.io}} -> 200 {spec: {internalTrafficPolicy: null}}
+
+## Two protocols keep the node port that they share
+let pair {$a, spec: {type: NodePort, ports: [{name: t, port: 53}, {name: u, port: 53, protocol: UDP}]}}
+POST services $pair -> 201 {spec: {ports: [{nodePort: "=>at"}, {}]}}
+PUT services/a $pair -> 200 {spec: {ports: [{nodePort: $at}, {nodePort: $at}]}}
+
+## A balancer that needs no node ports gives them up
+POST services {$a, spec: {type: LoadBalancer, $port}}
+PATCH services/a {spec: {allocateLoadBalancerNodePorts: false, $port}} -> 200 {spec: {ports: [{nodePort: null}]}}
+
+## Two families need a policy, but not where others give the addresses
+POST services {$a, spec: {ipFamilies: [IPv4, IPv6], $port}} -> 422 {details: {causes: [{message: "~when multiple IP families"}]}}
+POST services {$a, spec: {clusterIP: None, ipFamilies: [IPv4]}} -> 201 {spec: {ipFamilyPolicy: RequireDualStack, ipFamilies: [IPv4, IPv6]}}

@@ -69,3 +69,51 @@ POST pods {$a, spec: {containers: [{$c, resources: {requests: {memory: 1Ki}}}]}}
 JSONPATCH pods/a [{op: add, path: /spec/containers/0/resources/requests/memory, value: "1024"}]
   -> 200 {metadata: {generation: 1}, spec: {containers: [{resources: {requests: {memory: "1024"}}}]}}
 JSONPATCH pods/a [{op: add, path: /spec/containers/0/resources/requests/memory, value: "1025"}] -> 422
+
+## Names of events and budgets are nearly free
+POST events {metadata: {name: "system:A.1"}, involvedObject: {namespace: $ns}}
+POST poddisruptionbudgets {metadata: {name: My_budget}}
+
+## A driver counts its generations from its first change
+POST csidrivers {metadata: {name: $ns}, spec: {}} -> 201 {metadata: {generation: null}}
+PATCH csidrivers/$ns {spec: {requiresRepublish: true}} -> 200 {metadata: {generation: 1}}
+
+## Who writes the status of a claim cannot drop its finalizers, and applies devices without all their keys
+let device driver: a.io, pool: p, device: d
+POST resourceclaims {metadata: {name: a, finalizers: [a.io/b]}, spec: {devices: {requests: [{name: r, exactly: {deviceClassName: c}}]}}}
+PATCH resourceclaims/a/status {metadata: {finalizers: null}, status: {allocation: {devices: {results: [{request: r, $device}]}}}}
+  -> 200 {metadata: {finalizers: [a.io/b]}}
+let applied APPLY resourceclaims/a/status?fieldManager=m {apiVersion: resource.k8s.io/v1, kind: ResourceClaim, status: {devices
+$applied: [{$device}]}} -> 200 {status: {devices: [{$device}]}}
+
+## An applied item without its key has the key's zero, if that is a default; a new object has to say its name
+let pod APPLY pods/a?fieldManager=m {apiVersion: v1, kind: Pod
+$pod, metadata: {name: a}, spec: {containers: [{image: i}]}} -> 422 {message: "~spec.containers[0].name: Required value"}
+$pod, spec: {containers: [{name: c, image: i}]}} -> 400 {message: "~undeterminable"}
+$pod, metadata: {name: a}, spec: {imagePullSecrets: [{}], containers: [{name: c, image: i}]}}
+APPLY serviceaccounts/a?fieldManager=m {apiVersion: v1, kind: ServiceAccount, metadata: {name: a}, secrets: [{}]}
+  -> 500 {message: '~omits all key fields ["name"]'}
+
+## A volume keeps the time of its phase
+POST persistentvolumes {metadata: {name: $ns}, spec: {accessModes: [ReadWriteOnce], capacity: {storage: 1}, hostPath: {path: /d}}}
+soon GET persistentvolumes/$ns -> 200 {status: {phase: Available, lastPhaseTransitionTime: "=>at"}}
+PATCH persistentvolumes/$ns/status {status: {lastPhaseTransitionTime: null}} -> 200 {status: {lastPhaseTransitionTime: "$at"}}
+
+## A list is of no time to come, and has no pages where any time will do
+POST secrets {metadata: {name: a}}
+POST secrets {metadata: {name: b}}
+soon GET secrets?resourceVersion=0&limit=1 -> 200 {items: [{}, {}]}
+GET secrets?resourceVersion=999999999&limit=1 -> 504
+GET secrets?resourceVersionMatch=Exact&continue=x -> 422 {details: {causes: [{message: "~unless resourceVersion"}, {message: "~when continue is"}]}}
+
+## A strategic patch replaces a budget's selector, and deletes before it adds
+POST poddisruptionbudgets {metadata: {name: a}, spec: {selector: {matchLabels: {a: b}}}}
+STRATEGIC poddisruptionbudgets/a {spec: {selector: {matchLabels: {c: d}}}} -> 200 {spec: {selector: {matchLabels: {a: null, c: d}}}}
+POST podtemplates {metadata: {name: a}, template: {spec: {containers: [{name: c, image: i, workingDir: /a}]}}}
+STRATEGIC podtemplates/a {template: {spec: {containers: [{name: c, image: j}, {name: c, $patch: delete}]}}}
+  -> 200 {template: {spec: {containers: [{image: j, workingDir: null}]}}}
+
+## Some kinds take a finalizer without a domain
+POST leases {metadata: {name: a, finalizers: [plain]}}
+POST validatingwebhookconfigurations?dryRun=All {metadata: {name: a, finalizers: [plain]}}
+POST configmaps {metadata: {name: a, finalizers: [plain]}} -> 422

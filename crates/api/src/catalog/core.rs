@@ -28,6 +28,7 @@ pub(super) const ROWS: &[Row] = &[
         .defaults(kinds::endpoints),
     Row::namespaced(("", "v1"), "Event", "events")
         .short(&["ev"])
+        .names(NameRule::PathSegment)
         .selectable(&[("involvedObject.apiVersion", ""), ("involvedObject.fieldPath", ""), ("involvedObject.kind", ""), ("involvedObject.name", ""), ("involvedObject.namespace", ""), ("involvedObject.resourceVersion", ""), ("involvedObject.uid", ""), ("reason", ""), ("reportingComponent", ""), ("source", "source.component|reportingComponent"), ("type", "")])
         .columns("Last Seen, Type, Reason, Object, Subobject*, Source*, Message, First Seen*, Count*, Name*", columns::core::event)
         .rules(rules::event::event)

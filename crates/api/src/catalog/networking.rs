@@ -25,6 +25,7 @@ pub(super) const CERTIFICATES: &[Row] = &[Row::cluster(
     "certificatesigningrequests",
 )
 .short(&["csr"])
+.names(NameRule::PathSegment)
 .sub(&[("approval", "CertificateSigningRequest", RW), ("status", "CertificateSigningRequest", RW)])
 .status()
 .selectable(&[("spec.signerName", "")])

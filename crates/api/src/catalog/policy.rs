@@ -1,6 +1,6 @@
 //! Rows of the small groups: policy, events, scheduling, coordination, node, flow control.
 
-use super::{Generation, RW, Row, convert};
+use super::{Generation, NameRule, RW, Row, convert};
 use crate::columns;
 use crate::defaults::kinds;
 use crate::rules;
@@ -31,6 +31,7 @@ pub(super) const EVENTS: &[Row] = &[Row::namespaced(("events.k8s.io", "v1"), "Ev
 pub(super) const ROWS: &[Row] =
     &[Row::namespaced(("policy", "v1"), "PodDisruptionBudget", "poddisruptionbudgets")
         .short(&["pdb"])
+        .names(NameRule::PathSegment)
         .sub(&[("status", "PodDisruptionBudget", RW)])
         .status()
         .generation(Generation::Spec)

@@ -1,6 +1,6 @@
 //! Rows of storage.
 
-use super::{RW, Row};
+use super::{Generation, RW, Row};
 use crate::columns;
 use crate::defaults::kinds;
 use crate::rules;
@@ -9,6 +9,7 @@ pub(super) const ROWS: &[Row] = &[
     Row::cluster(("storage.k8s.io", "v1"), "CSIDriver", "csidrivers")
         .update_needs_version()
         .columns("Name, AttachRequired:boolean, PodInfoOnMount:boolean, StorageCapacity:boolean, TokenRequests, RequiresRepublish:boolean, Modes, Age", columns::groups::csi_driver)
+        .generation(Generation::SpecFromZero)
         .rules(rules::storage::csi_driver)
         .defaults(kinds::csi_driver),
     Row::cluster(("storage.k8s.io", "v1"), "CSINode", "csinodes")

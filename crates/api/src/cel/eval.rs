@@ -13,10 +13,23 @@ const STEP_SIZE: usize = 10;
 /// How deep the tree of an expression may be, which is walked by recursion.
 const DEPTH_MAX: usize = 500;
 
-/// The steps that are left.
-pub(super) struct Steps(usize);
+/// The steps that reading a pattern takes, and how many are read only once.
+const PATTERN_STEPS: usize = 1000;
+const PATTERNS_KEPT: usize = 8;
+
+/// The steps that are left, and the patterns that are paid for.
+pub(super) struct Steps(usize, Vec<Arc<str>>);
 
 impl Steps {
+    pub(super) fn compile(&mut self, pattern: &Arc<str>) -> Result<()> {
+        if self.1.contains(pattern) {
+            return Ok(());
+        }
+        self.1.insert(0, pattern.clone());
+        self.1.truncate(PATTERNS_KEPT);
+        self.take(PATTERN_STEPS)
+    }
+
     pub(super) fn take(&mut self, n: usize) -> Result<()> {
         self.0 = self.0.saturating_sub(n);
         if self.0 == 0 {
@@ -88,12 +101,12 @@ struct Scope<'a> {
 }
 
 pub(super) fn run(expr: &Expr, variables: &[(&str, Val)]) -> Result<Val> {
-    Scope { names: variables.to_vec(), steps: Steps(STEPS_MAX), depth: 0 }.eval(expr)
+    Scope { names: variables.to_vec(), steps: Steps(STEPS_MAX, Vec::new()), depth: 0 }.eval(expr)
 }
 
 /// Whether two values are the same, however long it takes to find out.
 pub(super) fn same(a: &Val, b: &Val) -> bool {
-    Steps(usize::MAX).same(a, b) == Ok(true)
+    Steps(usize::MAX, Vec::new()).same(a, b) == Ok(true)
 }
 
 pub(super) fn no_overload<T>() -> Result<T> {
@@ -194,6 +207,16 @@ impl<'a> Scope<'a> {
                 Member::Field { name, maybe, .. } => part(&of, &Val::text(name), *maybe)?,
                 Member::Item { key, maybe } => part(&of, &self.eval(key)?, *maybe)?,
                 Member::Call { name, args, .. } => self.call(name, Some(&of), args)?,
+                Member::Loop(each @ Loop { kind: Kind::Maybe(flat), item: Some(item), .. }) => {
+                    match of {
+                        Val::Optional(Some(val)) => {
+                            let made = self.with(&each.name, Val::clone(&val), item)?;
+                            if *flat { made } else { Val::Optional(Some(made.into())) }
+                        }
+                        Val::Optional(None) => of,
+                        _ => return no_overload(),
+                    }
+                }
                 Member::Loop(each) => self.each(&of, each)?,
             };
         }
@@ -201,8 +224,10 @@ impl<'a> Scope<'a> {
     }
 
     fn has(&mut self, of: &'a Expr, name: &str) -> Result<Val> {
-        match self.eval(of)? {
+        let of = self.eval(of)?;
+        match if let Val::Optional(Some(of)) = &of { of } else { &of } {
             Val::Map(map) => Ok(Val::Bool(map.of.contains_key(&Key::Text(name.into())))),
+            Val::Optional(None) => Ok(Val::Bool(false)),
             _ => no_overload(),
         }
     }
@@ -293,12 +318,14 @@ impl<'a> Scope<'a> {
                 (_, Err(error)) => return Err(error),
                 (Kind::ExistsOne, Ok(true)) => found += 1,
                 (Kind::Each | Kind::Keyed | Kind::Merged, Ok(true)) => kept.push((key, become_?)),
+                (Kind::Sorted, _) => kept.push((become_?, val)),
                 _ => {}
             }
         }
         match (each.kind, failed) {
             (_, Some(error)) => Err(error),
             (Kind::Each, None) => Ok(Val::List(kept.into_iter().map(|(_, val)| val).collect())),
+            (Kind::Sorted, None) => functions::sorted(kept),
             (Kind::Keyed, None) => {
                 let entries = kept.into_iter().map(|(key, val)| Ok((key.key()?, val)));
                 merged(entries.collect::<Result<Vec<_>>>()?)

@@ -42,6 +42,15 @@ const FUNCTIONS: &[(&str, bool, usize, usize)] = &[
     ("min", true, 0, 0),
     ("max", true, 0, 0),
     ("isSorted", true, 0, 0),
+    ("sort", true, 0, 0),
+    ("reverse", true, 0, 0),
+    ("distinct", true, 0, 0),
+    ("flatten", true, 0, 1),
+    ("slice", true, 2, 2),
+    ("first", true, 0, 0),
+    ("last", true, 0, 0),
+    ("lists.range", false, 1, 1),
+    ("optional.ofNonZeroValue", false, 1, 1),
     ("quantity", false, 1, 1),
     ("isQuantity", false, 1, 1),
     ("semver", false, 1, 2),
@@ -67,8 +76,8 @@ const FUNCTIONS: &[(&str, bool, usize, usize)] = &[
     ("value", true, 0, 0),
 ];
 
-/// What reading a pattern costs, in characters, and how many bytes it may take.
-const PATTERN_COST: usize = 10_000;
+/// What using a pattern costs, in characters.
+const PATTERN_COST: usize = 500;
 /// What asking who may do something costs: a few questions are enough for one expression.
 const CHECK_COST: usize = 200_000;
 
@@ -84,6 +93,11 @@ pub(super) fn known(name: &str, member: bool, args: usize) -> bool {
 /// Calls a function, of a value if there is one.
 pub(super) fn call(name: &str, on: Option<&Val>, args: &[Val], steps: &mut Steps) -> Result<Val> {
     steps.read(cost(name, on, args))?;
+    if let ("matches" | "find" | "findAll", Some(Val::Text(pattern))) =
+        (name, args.get(usize::from(on.is_none())))
+    {
+        steps.compile(pattern)?;
+    }
     let other = match on {
         None => library::free(name, args, steps),
         Some(on) => library::member(name, on, args),
@@ -98,6 +112,18 @@ pub(super) fn call(name: &str, on: Option<&Val>, args: &[Val], steps: &mut Steps
         (Some(Val::List(list)), [val]) if name == "indexOf" || name == "lastIndexOf" => {
             let found = steps.position(list, val, name == "lastIndexOf")?;
             Ok(found.map_or(Val::Int(-1), count))
+        }
+        (Some(Val::List(list)), []) if name == "distinct" => {
+            let mut kept = Vec::new();
+            for val in list.iter() {
+                kept.extend(steps.position(&kept, val, false)?.is_none().then(|| val.clone()));
+            }
+            Ok(Val::List(kept.into()))
+        }
+        (Some(Val::List(list)), [] | [Val::Int(0..)]) if name == "flatten" => {
+            let mut flat = Vec::new();
+            flatten(list, args.first().and_then(Val::whole).unwrap_or(1), &mut flat, steps)?;
+            Ok(Val::List(flat.into()))
         }
         (Some(Val::List(list)), _) => of_list(name, list, args),
         (Some(Val::Map(map)), []) if name == "size" => Ok(count(map.of.len())),
@@ -136,6 +162,10 @@ fn cost(name: &str, on: Option<&Val>, args: &[Val]) -> usize {
         ("split", _) => own.saturating_mul(10),
         ("matches" | "find" | "findAll", _) => PATTERN_COST,
         ("check", _) => CHECK_COST,
+        ("lists.range", _) => {
+            let n = args.first().and_then(Val::whole).unwrap_or(0).max(0);
+            usize::try_from(n * 10).unwrap_or(usize::MAX)
+        }
         _ => 0,
     };
     args.iter().fold(own.saturating_add(made), |sum, arg| sum.saturating_add(arg.size()))
@@ -147,6 +177,29 @@ pub(super) fn count(n: usize) -> Val {
 
 fn order(a: &Val, b: &Val) -> Result<Ordering> {
     a.order(b).map_or_else(no_overload, Ok)
+}
+
+/// Values in the order of their keys, which stand first.
+pub(super) fn sorted(mut keyed: Vec<(Val, Val)>) -> Result<Val> {
+    // All of one type, and none that compares with nothing: the order must be total.
+    for (key, _) in &keyed {
+        if key.kind() != keyed[0].0.kind() || key.order(&keyed[0].0).is_none() {
+            return no_overload();
+        }
+    }
+    keyed.sort_by(|(a, _), (b, _)| a.order(b).unwrap_or(Ordering::Equal));
+    Ok(Val::List(keyed.into_iter().map(|(_, val)| val).collect()))
+}
+
+fn flatten(list: &[Val], depth: i128, flat: &mut Vec<Val>, steps: &mut Steps) -> Result<()> {
+    steps.take(list.len())?;
+    for val in list {
+        match val {
+            Val::List(inner) if depth > 0 => flatten(inner, depth - 1, flat, steps)?,
+            _ => flat.push(val.clone()),
+        }
+    }
+    Ok(())
 }
 
 fn pattern(text: &str) -> Result<std::rc::Rc<Regex>> {
@@ -165,6 +218,15 @@ fn free(name: &str, args: &[Val]) -> Result<Val> {
     match (name, first) {
         ("dyn", _) => Ok(first.clone()),
         ("optional.of", _) => Ok(Val::Optional(Some(Arc::new(first.clone())))),
+        ("optional.ofNonZeroValue", _) => {
+            let is_zero = match first {
+                Val::Text(_) | Val::Bytes(_) | Val::List(_) => first.size() == 0,
+                Val::Map(map) => map.of.is_empty(),
+                _ => matches!(first, Val::Null | Val::Bool(false)) || first.double() == Some(0.0),
+            };
+            Ok(Val::Optional((!is_zero).then(|| first.clone().into())))
+        }
+        ("lists.range", Val::Int(n)) => Ok(Val::List((0..*n).map(Val::Int).collect())),
         ("int" | "uint", _) => {
             let n = match first {
                 Val::Double(n) => whole(n),
@@ -308,6 +370,17 @@ fn of_list(name: &str, list: &[Val], args: &[Val]) -> Result<Val> {
     };
     match (name, args) {
         ("size", []) => Ok(count(list.len())),
+        ("first", []) => Ok(Val::Optional(list.first().cloned().map(Arc::new))),
+        ("last", []) => Ok(Val::Optional(list.last().cloned().map(Arc::new))),
+        ("sort", []) => sorted(list.iter().map(|val| (val.clone(), val.clone())).collect()),
+        ("reverse", []) => Ok(Val::List(list.iter().rev().cloned().collect())),
+        ("slice", [Val::Int(from), Val::Int(to)]) => {
+            let ends = usize::try_from(*from).ok().zip(usize::try_from(*to).ok());
+            match ends.and_then(|(from, to)| list.get(from..to)) {
+                Some(part) => Ok(Val::List(part.iter().cloned().collect())),
+                None => fail(format!("cannot slice({from}, {to}), list is length {}", list.len())),
+            }
+        }
         ("min", []) => best(Ordering::Less),
         ("max", []) => best(Ordering::Greater),
         ("sum", []) => match list.first() {

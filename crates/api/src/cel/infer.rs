@@ -285,6 +285,7 @@ impl<'a, 's> Checker<'a, 's> {
 
     fn each(&mut self, over: &Type<'s>, each: &'a Loop) -> Result<Type<'s>> {
         let (key, value) = match over {
+            _ if matches!(each.kind, Kind::Maybe(_)) => (Type::Any, Type::Any),
             Type::List(of) => (INT, (**of).clone()),
             Type::Map(of) => (TEXT, (**of).clone()),
             _ => (Type::Any, Type::Any),
@@ -302,7 +303,8 @@ impl<'a, 's> Checker<'a, 's> {
         self.names.truncate(outer);
         Ok(match each.kind {
             Kind::Each => Type::List(made.into()),
-            Kind::Keyed | Kind::Merged => Type::Any,
+            Kind::Sorted => over.clone(),
+            Kind::Keyed | Kind::Merged | Kind::Maybe(_) => Type::Any,
             Kind::All | Kind::Exists | Kind::ExistsOne => BOOL,
         })
     }

@@ -63,10 +63,13 @@ pub(super) const FUNCTIONS: &[(&str, bool, usize, usize)] = &[
 type Check = fn(&str) -> Vec<String>;
 
 /// What a text of each named format has to be; `format.dns1123Label()` names one as well.
-const FORMATS: [(&str, Check); 9] = [
+const FORMATS: [(&str, Check); 12] = [
     ("dns1123Label", name::dns_label),
     ("dns1123Subdomain", name::dns_subdomain),
     ("dns1035Label", name::dns_label_1035),
+    ("dns1123LabelPrefix", |text| name::dns_label(&completed(text))),
+    ("dns1123SubdomainPrefix", |text| name::dns_subdomain(&completed(text))),
+    ("dns1035LabelPrefix", |text| name::dns_label_1035(&completed(text))),
     ("qualifiedName", name::qualified),
     ("labelValue", name::label_value),
     ("uri", |text| fault(url(text).is_none(), "must be a URI")),
@@ -74,6 +77,12 @@ const FORMATS: [(&str, Check); 9] = [
     ("date", |text| fault(time::parse(&format!("{text}T00:00:00Z")).is_none(), "invalid date")),
     ("datetime", |text| fault(time::parse(text).is_none(), "invalid datetime")),
 ];
+
+/// The beginning of a name may end with a dash.
+fn completed(prefix: &str) -> String {
+    let front = prefix.strip_suffix('-').filter(|front| !front.is_empty());
+    front.map_or_else(|| prefix.to_owned(), |front| format!("{front}a"))
+}
 
 fn fault(wrong: bool, text: &str) -> Vec<String> {
     wrong.then(|| text.to_owned()).into_iter().collect()
@@ -109,8 +118,10 @@ pub struct Url {
 
 /// A URL with a scheme, or a path from the root.
 fn url(text: &str) -> Option<Url> {
-    let valid =
-        |text: &str| text.bytes().all(|b| b.is_ascii_graphic() && !b"<>\"{}|\\^`".contains(&b));
+    let valid = |host: &str| {
+        !host.contains([' ', '{', '}', '|', '\\', '^', '`'])
+            && !text.contains(|c: char| c.is_ascii_control())
+    };
     let (front, query) = text.split_once('?').unwrap_or((text, ""));
     let (scheme, rest) = match front.split_once("://") {
         Some((scheme, rest)) => (scheme, rest),
@@ -125,7 +136,7 @@ fn url(text: &str) -> Option<Url> {
     };
     let host = host.rsplit_once('@').map_or(host, |(_, host)| host);
     let [scheme, host, path, query] = [scheme, host, path, query].map(str::to_owned);
-    (valid(text) && lettered(&scheme)).then_some(Url { scheme, host, path, query })
+    (valid(&host) && lettered(&scheme)).then_some(Url { scheme, host, path, query })
 }
 
 impl Url {

@@ -1,7 +1,7 @@
 //! What can be said of an expression without a value: which names it uses, and how it loops.
 
 use super::Program;
-use super::parse::{Expr, Member};
+use super::parse::{Expr, Kind, Member};
 
 impl Program {
     /// Whether it speaks of a variable.
@@ -55,7 +55,7 @@ fn depth(expr: &Expr) -> usize {
     let Expr::Member(of, members) = expr else { return inner };
     let written = matches!(&**of, Expr::List(_) | Expr::Map(_) | Expr::Value(_));
     let each = members.iter().filter_map(|member| match member {
-        Member::Loop(each) if !written => {
+        Member::Loop(each) if !written && !matches!(each.kind, Kind::Maybe(_)) => {
             Some(1 + each.test.iter().chain(&each.item).map(depth).max().unwrap_or(0))
         }
         _ => None,

@@ -95,6 +95,10 @@ pub(super) enum Kind {
     Keyed,
     /// `transformMapEntry`: maps that are made one.
     Merged,
+    /// The items in the order of what is made of them.
+    Sorted,
+    /// What is made of an optional value; whether that is optional itself.
+    Maybe(bool),
 }
 
 /// Types that `type()` is compared with.
@@ -146,13 +150,16 @@ pub(super) fn at<T>(text: &str, at: usize, why: &str) -> Result<T> {
 }
 
 /// Loops, and how many names they give to each item; either one or two where that is 0.
-const LOOPS: [(&str, Kind, usize); 9] = [
+const LOOPS: [(&str, Kind, usize); 12] = [
     ("all", Kind::All, 0),
     ("exists", Kind::Exists, 0),
     ("exists_one", Kind::ExistsOne, 0),
     ("existsOne", Kind::ExistsOne, 0),
     ("map", Kind::Each, 1),
     ("filter", Kind::Each, 1),
+    ("sortBy", Kind::Sorted, 1),
+    ("optMap", Kind::Maybe(false), 1),
+    ("optFlatMap", Kind::Maybe(true), 1),
     ("transformList", Kind::Each, 2),
     ("transformMap", Kind::Keyed, 2),
     ("transformMapEntry", Kind::Merged, 2),
@@ -357,7 +364,7 @@ impl Parser<'_> {
         if TYPES.contains(&name.as_str()) && self.names.contains(&name) {
             return self.typed();
         }
-        let spaces = ["cel", "optional", "math", "jsonpatch", "sets", "format", "ip"];
+        let spaces = ["cel", "optional", "math", "jsonpatch", "sets", "lists", "format", "ip"];
         if spaces.contains(&name.as_str()) && !self.names.contains(&name) && self.takes(".") {
             name = format!("{name}.{}", self.name()?);
         }
@@ -487,7 +494,9 @@ impl Parser<'_> {
         self.names.truncate(outer);
         let mut args = args.into_iter();
         let (test, item) = match (name.as_str(), args.next(), args.next()) {
-            ("map", item, None) if item.is_some() => (None, item),
+            ("map" | "sortBy" | "optMap" | "optFlatMap", item, None) if item.is_some() => {
+                (None, item)
+            }
             ("map", test, item) => (test, item),
             (_, item, None) if *names == 2 && item.is_some() => (None, item),
             (_, test, item) if *names == 2 => (test, item),

@@ -44,6 +44,12 @@ fn expressions_have_the_values_that_the_language_says() {
         "device.?none.orValue('x') == 'x' && device.?driver.hasValue() && device[?'cores'].orValue(1) == 4",
         "open.other.?x.orValue(0) == 0 && open.known.x == 1 && !('other' in open) && !has(open.other)",
         "int('5') == 5 && string(5) == '5' && double(1) == 1.0 && bool('true') && size('abc') == 3",
+        "has(optional.of(device).cores) && !has(device.?none.x) && !optional.ofNonZeroValue('').hasValue()",
+        "device.?cores.optMap(n, n + 1).value() == 5 && !device.?cores.optFlatMap(n, device.?none).hasValue()",
+        "[2, 1, 2].distinct().sort().reverse() == [2, 1] && [[1], [2, 3]].flatten().slice(1, 3) == [2, 3]",
+        "['bb', 'c'].sortBy(t, t.size()).first().value() == 'c' && lists.range(3).last().value() == 2",
+        "lists.range(2000).all(i, 'a'.matches('a')) && isURL('https://a/{b} c') && !isURL('https://a b')",
+        "!format.dns1123LabelPrefix().validate('a-').hasValue()",
         "null == null // a comment\n && true",
     ] {
         assert_eq!(run(text), Ok(Val::Bool(true)), "{text}");

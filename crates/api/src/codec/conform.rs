@@ -1,6 +1,6 @@
 //! Brings a tree that was made in memory, as by a patch, into the form in which JSON of its type is read.
 
-use super::json::{Complaint, Parse, go_name, is_metadata, leaf, mismatch, prefix, zero};
+use super::json::{Complaint, Parse, go_name, is_custom, leaf, mismatch, prefix, zero};
 use super::{DecodeError, Decoded};
 use crate::object::Value;
 use crate::schema::{Place, Shape, Type};
@@ -48,7 +48,7 @@ impl<'t> Conformer<'t> {
             };
             let from = self.strict.len();
             self.path.push(&field.name);
-            wrong = self.shaped(v, &field.shape, ty.custom && !is_metadata(key)).err();
+            wrong = self.shaped(v, &field.shape, is_custom(ty, key, self.path.len())).err();
             self.path.pop();
             prefix(&mut self.strict, from, key);
             !v.is_null() || field.nullable || ty.custom

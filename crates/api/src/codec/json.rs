@@ -308,7 +308,7 @@ impl<'a> Parser<'a> {
             let value = match ty.next_field(key, &mut last) {
                 Some(field) => {
                     p.path.push(written);
-                    let v = p.shaped(&field.shape, ty.custom && !is_metadata(key))?;
+                    let v = p.shaped(&field.shape, is_custom(ty, key, p.path.len()))?;
                     p.path.pop();
                     (!v.is_null() || field.nullable || ty.custom).then_some(v)
                 }
@@ -505,8 +505,9 @@ fn repeats(
     !names.insert(key.clone())
 }
 
-pub(super) fn is_metadata(key: &str) -> bool {
-    matches!(key, "metadata" | "apiVersion" | "kind")
+/// Whether a field, `depth` names deep, is read by the rules of custom objects: all but what every object has.
+pub(super) fn is_custom(ty: &Type, key: &str, depth: usize) -> bool {
+    ty.custom && !((depth == 1 || ty.embedded) && matches!(key, "metadata" | "apiVersion" | "kind"))
 }
 
 /// What Go has where JSON says `null`.

@@ -30,6 +30,7 @@ fn seen(s: &Value, v: &Value) -> Val {
         Value::Object(map) => {
             let (known, rest) = (&s["properties"], &s["additionalProperties"]);
             let entries = map.iter().filter_map(|(key, child)| match known.get(key) {
+                Some(_) if child.is_null() => None,
                 Some(p) => Some((escaped(key), seen(p, child))),
                 None if rest.as_object().is_some() => Some((key.to_owned(), seen(rest, child))),
                 None => None,
@@ -61,6 +62,7 @@ fn with_words(s: &Value, mut fields: Vec<(String, Val)>) -> Vec<(String, Val)> {
 fn whole(s: &Value, v: &Value) -> Val {
     let known = v
         .members()
+        .filter(|(_, child)| !child.is_null())
         .filter_map(|(key, child)| Some((escaped(key), seen(s["properties"].get(key)?, child))));
     let names = ["name", "generateName"].iter().filter_map(|key| {
         let name = v["metadata"].get(key)?;
@@ -83,7 +85,7 @@ pub(super) fn any(s: &Value) -> bool {
 
 /// Holds a value, and all below it, against the rules of its schema.
 pub(super) fn check(path: &str, s: &Value, (v, old): Change<'_>, errs: &mut FieldErrors) {
-    let unchanged = old == Some(v);
+    let (unchanged, old) = (old == Some(v), old.filter(|old| !old.is_null()));
     if v.is_null() || s.is_null() {
         return;
     }
@@ -154,7 +156,11 @@ fn apply(path: &str, s: &Value, rule: &Value, (v, old): Change<'_>, errs: &mut F
         "FieldValueRequired" => errs.required(at, why),
         "FieldValueForbidden" => errs.forbidden(at, why),
         "FieldValueDuplicate" => errs.push(at, FieldReason::Duplicate(type_of(v).into(), why)),
-        _ => errs.invalid(at, type_of(v), why),
+        // Only simple values are shown, since 1.35.
+        _ if matches!(type_of(v), "object" | "array") => {
+            errs.push(at, FieldReason::InvalidAs(String::new(), why))
+        }
+        _ => errs.invalid(at, v.clone(), why),
     }
 }
 
@@ -218,15 +224,12 @@ mod tests {
         assert_eq!(
             found(&broken, None),
             [
-                r#"spec: Invalid value: "object": failed rule: self.x + self.y > 0"#,
-                r#"spec: Invalid value: "object": not n"#,
+                r#"spec: Invalid value: failed rule: self.x + self.y > 0"#,
+                r#"spec: Invalid value: not n"#,
             ]
         );
         let (old, new) = (json!({"x": 5, "y": 1}), json!({"x": 4, "y": 1}));
-        assert_eq!(
-            found(&new, Some(&old)),
-            [r#"spec.x: Invalid value: "object": x may only grow"#]
-        );
+        assert_eq!(found(&new, Some(&old)), [r#"spec.x: Invalid value: x may only grow"#]);
     }
 
     #[test]

@@ -189,6 +189,8 @@ pub fn service(v: &mut Value) {
     }
     if matches!(kind.as_str(), "ClusterIP" | "NodePort" | "LoadBalancer") {
         s.default_to("internalTrafficPolicy", "Cluster");
+    } else if kind == "ExternalName" {
+        s.remove("internalTrafficPolicy");
     }
     if kind == "LoadBalancer" {
         s.default_to("allocateLoadBalancerNodePorts", true);

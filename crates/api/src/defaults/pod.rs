@@ -148,28 +148,21 @@ fn requests_from_limits(spec: &mut Value, with_pod: bool) {
 }
 
 /// Requests of the pod as a whole: what containers ask for, else the pod's limit.
-fn pod_level_requests(spec: &mut Value) {
-    if !spec["resources"].has("limits") && !spec["resources"].has("requests") {
+pub(crate) fn pod_level_requests(spec: &mut Value) {
+    let limits = spec["resources"]["limits"].clone();
+    if limits.is_empty() {
         return;
     }
-    let limits = spec["resources"]["limits"].clone();
-    for (key, limit) in limits.members() {
-        let known = matches!(key, "cpu" | "memory") || key.starts_with("hugepages-");
-        if !known || spec["resources"]["requests"].has(key) {
-            continue;
+    let is_shared = |key: &str| matches!(key, "cpu" | "memory");
+    let asked = crate::quota::containers_total(spec, "requests");
+    let asked = asked.iter().filter(|(key, _)| is_shared(key));
+    let asked = asked.map(|(key, amount)| (key.as_str(), Value::from(amount.to_string())));
+    let limited =
+        limits.members().filter(|(key, _)| is_shared(key) || key.starts_with("hugepages-"));
+    for (key, amount) in asked.chain(limited.map(|(key, limit)| (key, limit.clone()))) {
+        if !spec["resources"]["requests"].has(key) {
+            spec.set_at(&["resources", "requests", key], amount);
         }
-        let mut sum = Quantity::ZERO;
-        let mut asked = false;
-        for c in spec["containers"].items() {
-            if let Some(q) = c.str_at(&["resources", "requests", key])
-                && let Ok(q) = Quantity::parse(q)
-            {
-                sum = sum.plus(q);
-                asked = true;
-            }
-        }
-        let request = if asked { Value::from(sum.to_string()) } else { limit.clone() };
-        spec.set_at(&["resources", "requests", key], request);
     }
 }
 

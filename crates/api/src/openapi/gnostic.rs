@@ -142,7 +142,9 @@ fn message(value: &Value, rows: &[Row]) -> Vec<u8> {
                     out.extend(field(way, &pair));
                 }
             }
-            (_, Value::Array(items)) => items.iter().for_each(|v| put(way, kind, v, &mut out)),
+            (_, Value::Array(items)) if key != "default" => {
+                items.iter().for_each(|v| put(way, kind, v, &mut out))
+            }
             (_, v) => put(way, kind, v, &mut out),
         }
     }

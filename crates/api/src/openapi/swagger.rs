@@ -7,7 +7,7 @@ use crate::object::{Map, Value};
 
 const DEFINITIONS: &str = "#/definitions/";
 /// Words of v3 that v2 does not know.
-const NEWER: [&str; 4] = ["anyOf", "oneOf", "not", "nullable"];
+const NEWER: [&str; 5] = ["allOf", "anyOf", "oneOf", "not", "nullable"];
 
 /// The document of everything that is served.
 pub fn swagger(catalog: &Catalog) -> Value {
@@ -55,7 +55,7 @@ fn older(schema: Value) -> Value {
         Value::Array(items) => Value::Array(items.into_iter().map(older).collect()),
         Value::Object(_) => {
             let mut out = Map::new();
-            for (key, v) in members(Some(schema)) {
+            for (key, v) in members(Some(loosened(schema))) {
                 match (key.as_str(), &v) {
                     // Here keys are names, whatever they look like.
                     ("properties", Value::Object(_)) => {
@@ -66,13 +66,13 @@ fn older(schema: Value) -> Value {
                         out.insert("$ref", v.text().replace(SCHEMAS, DEFINITIONS));
                     }
                     // v3 wraps a reference to say more beside it.
-                    ("allOf", Value::Array(items)) if items.len() == 1 => {
+                    ("allOf", Value::Array(items)) if items.len() == 1 && items[0].has("$ref") => {
                         let inner = older(items[0].clone());
                         members(Some(inner)).into_iter().for_each(|(k, v)| {
                             out.insert(k, v);
                         });
                     }
-                    (key, _) if NEWER.contains(&key) && !matches!(v, Value::Object(_)) => {}
+                    (key, _) if NEWER.contains(&key) => {}
                     ("default", _) => {
                         out.insert(key, v);
                     }
@@ -89,6 +89,23 @@ fn older(schema: Value) -> Value {
         }
         other => other,
     }
+}
+
+/// Says nothing of what may be null or have any field: kubectl would refuse such objects by what is said.
+fn loosened(mut schema: Value) -> Value {
+    let is = |schema: &Value, flag: &str| schema[flag].as_bool() == Some(true);
+    if is(&schema, "nullable") || is(&schema, "x-kubernetes-preserve-unknown-fields") {
+        for said in ["type", "items", "properties"] {
+            schema.remove(said);
+        }
+    }
+    if let Some(Value::Array(mut required)) = schema.remove("required") {
+        required.retain(|name| !is(&schema["properties"][name.text()], "nullable"));
+        if !required.is_empty() {
+            schema.set("required", required);
+        }
+    }
+    schema
 }
 
 fn older_operations(operations: Value) -> Value {

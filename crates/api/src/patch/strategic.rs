@@ -110,7 +110,7 @@ fn merge_value(
 ) -> Result<Option<Value>> {
     let target = target.map(|mut target| std::mem::take(target.open()));
     match (target, patch) {
-        (Some(Value::Object(t)), Value::Object(p)) => {
+        (Some(Value::Object(t)), Value::Object(p)) if !field.is_some_and(|f| f.patch_replace) => {
             if p.get(DIRECTIVE).is_some_and(|d| d.text() == "delete") && p.len() == 1 {
                 return Ok(None);
             }
@@ -184,7 +184,9 @@ fn merge_list(
         at.entry(identity(item, merge_key).to_string()).or_default().push(i);
     }
     let mut out: Vec<Option<Value>> = target.into_iter().map(Some).collect();
-    for p in patch {
+    // Deletions are first, wherever they stand.
+    let deletes = |p: &&Value| p[DIRECTIVE].text() == "delete";
+    for p in patch.iter().filter(deletes).chain(patch.iter().filter(|p| !deletes(p))) {
         let Value::Object(map) = p else {
             return Err(ApiError::Unexpected(format!(
                 "expected an object in a list with merge key {merge_key}"

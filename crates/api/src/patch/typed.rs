@@ -63,19 +63,17 @@ impl<'a> Kind<'a> {
     }
 }
 
-/// The element that names `item` in its list; `None` if it lacks a key.
+/// The element that names `item` in its list; `None` if it lacks all keys.
 fn element(rule: &ListType, item_field: &Field, item: &Value) -> Option<CompactString> {
     match rule {
         ListType::Map(keys) => {
             let mut key = Map::with_capacity(keys.len());
             for k in keys.iter() {
-                let value = match item.get(k) {
-                    Some(v) => v.clone(),
-                    None => default_key(item_field, k)?,
-                };
-                key.insert(k.as_ref(), value);
+                if let Some(value) = item.get(k).cloned().or_else(|| default_key(item_field, k)) {
+                    key.insert(k.as_ref(), value);
+                }
             }
-            Some(named_by("k:", &Value::Object(key)))
+            (!key.is_empty()).then(|| named_by("k:", &Value::Object(key)))
         }
         _ => Some(named_by("v:", item)),
     }
@@ -93,11 +91,14 @@ fn named_by(kind: &str, value: &Value) -> CompactString {
 fn default_key(item: &Field, key: &str) -> Option<Value> {
     let Shape::Object(ty) = &item.shape else { return None };
     let f = ty.field(key)?;
-    if f.default.is_empty() {
-        // A key that may be absent stands as null only where the schema says so; upstream defaults such keys.
-        return None;
+    // What Go always writes has its zero as default; so has, for old clients, the name of a pull secret.
+    let has_zero = (f.keep && !f.pointer) || ty.name.ends_with(".LocalObjectReference");
+    match f.shape {
+        _ if !f.default.is_empty() => crate::codec::json::parse(f.default.as_bytes()).ok(),
+        Shape::String if has_zero => Some("".into()),
+        Shape::Int32 | Shape::Int64 if has_zero => Some(0_i64.into()),
+        _ => None,
     }
-    crate::codec::json::parse(f.default.as_bytes()).ok()
 }
 
 /// What changed between two objects.
@@ -461,7 +462,7 @@ pub(super) fn check(kind: Kind<'_>, v: &Value, path: &str, errs: &mut Vec<String
                     return;
                 }
                 let Some(e) = element(rule, item, child) else {
-                    errs.push(missing_key(rule, item, child, path, i));
+                    errs.push(missing_key(rule, path, i));
                     continue;
                 };
                 let shown = Set::of(vec![(e.clone(), Set { here: true, ..Set::default() })]);
@@ -477,13 +478,13 @@ pub(super) fn check(kind: Kind<'_>, v: &Value, path: &str, errs: &mut Vec<String
     }
 }
 
-fn missing_key(rule: &ListType, item: &Field, v: &Value, path: &str, i: usize) -> String {
+fn missing_key(rule: &ListType, path: &str, i: usize) -> String {
     let ListType::Map(keys) = rule else { return String::new() };
-    let lost = keys.iter().find(|k| v.get(k).is_none() && default_key(item, k).is_none());
+    let keys: Vec<String> = keys.iter().map(|key| format!("{key:?}")).collect();
     format!(
-        "{path}: element {i}: associative list with keys has an element that omits key field {:?} \
-         (and doesn't have default value)",
-        lost.map(AsRef::as_ref).unwrap_or("")
+        "{path}: element {i}: associative list with keys has an element that omits all key fields [{}] \
+         (and doesn't have default values for any key fields)",
+        keys.join(" ")
     )
 }
 

@@ -211,7 +211,8 @@ fn went_on(new: &Value, old: &Value, errs: &mut FieldErrors) {
     if !now["completionTime"].is_null() && changed("completionTime") {
         errs.invalid("status.completionTime", now["completionTime"].clone(), IMMUTABLE);
     }
-    if changed("startTime") && spec["suspend"].as_bool() != Some(true) {
+    let resumes = holds(old, "Suspended") && !holds(new, "Suspended");
+    if changed("startTime") && spec["suspend"].as_bool() != Some(true) && !resumes {
         let text = "field is immutable for unsuspended job once set";
         errs.invalid("status.startTime", now["startTime"].clone(), text);
     }

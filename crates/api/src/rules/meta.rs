@@ -243,8 +243,10 @@ pub(super) fn finalizer(list: At<'_>, item: At<'_>, text: &str, errs: &mut Field
 }
 
 fn finalizers(m: &Value, resource: &Resource, errs: &mut FieldErrors) {
-    // Custom resources and their definitions ask for a name and no more.
-    let any = resource.custom || resource.group == "apiextensions.k8s.io";
+    // These ask for a name and no more.
+    let lenient = ["apiextensions", "apiregistration", "admissionregistration", "coordination"];
+    let any = resource.custom
+        || resource.group.strip_suffix(".k8s.io").is_some_and(|group| lenient.contains(&group));
     for (i, f) in m["finalizers"].items().iter().enumerate() {
         let (at, text) = ("metadata.finalizers", f.text());
         if any {

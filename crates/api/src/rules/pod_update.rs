@@ -13,7 +13,10 @@ tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it
 
 /// A write to the main resource.
 pub fn update(new: &Value, old: &Value, errs: &mut FieldErrors) {
-    let (n, o) = (&new["spec"], &old["spec"]);
+    // One that was stored with fewer defaults gets them now, which is no change.
+    let mut filled = old["spec"].has("resources").then(|| old["spec"].clone());
+    filled.iter_mut().for_each(crate::defaults::pod::pod_level_requests);
+    let (n, o) = (&new["spec"], filled.as_ref().unwrap_or(&old["spec"]));
     if n == o {
         // What was let in stays in: most writes change labels, annotations or finalizers only.
         super::pod::annotations(format_args!("metadata.annotations"), new, n, errs);

@@ -285,7 +285,7 @@ fn defaults(at: At<'_>, s: &Value, errs: &mut FieldErrors) {
 /// Whether a value has fields that would be taken from it.
 fn unknown(s: &Value, value: &Value) -> bool {
     let own = |key: &str| matches!(key, "apiVersion" | "kind" | "metadata") && holds(s, EMBEDDED);
-    value.items().iter().any(|item| unknown(&s["items"], item))
+    value.items().iter().any(|item| unknown(&crate::crd::items(s), item))
         || value.members().any(|(key, inner)| {
             let rest = &s["additionalProperties"];
             match s["properties"].get(key) {

@@ -62,7 +62,11 @@ fn keep_allocated(n: &mut Value, o: &Value) {
             }
         }
     }
-    if needs_node_port(n) && needs_node_port(o) {
+    let chosen = |spec: &Value| {
+        let by_hand = spec["allocateLoadBalancerNodePorts"].as_bool() == Some(false);
+        needs_node_port(spec) && !(by_hand && kind(spec) == "LoadBalancer")
+    };
+    if chosen(n) && chosen(o) {
         keep_node_ports(n, o);
     }
     if needs_health_port(n) && needs_health_port(o) && n["healthCheckNodePort"].is_empty() {
@@ -73,13 +77,12 @@ fn keep_allocated(n: &mut Value, o: &Value) {
 /// Ports are told apart by name; a number that another port of the new service has is not given twice.
 fn keep_node_ports(n: &mut Value, o: &Value) {
     let number = |p: &Value| p["nodePort"].as_int().unwrap_or(0);
-    let mut used: Vec<i64> = n["ports"].items().iter().map(number).filter(|p| *p != 0).collect();
+    let used: Vec<i64> = n["ports"].items().iter().map(number).filter(|p| *p != 0).collect();
     let Some(ports) = n.get_mut("ports") else { return };
     for port in ports.items_mut().iter_mut().filter(|p| number(p) == 0) {
         let twin = o["ports"].items().iter().find(|p| p["name"].text() == port["name"].text());
         if let Some(kept) = twin.map(number).filter(|p| *p != 0 && !used.contains(p)) {
             port.set("nodePort", kept);
-            used.push(kept);
         }
     }
 }
@@ -116,7 +119,9 @@ fn drop_unused(n: &mut Value, o: &Value) {
     let numbers = |spec: &Value| -> Vec<i64> {
         spec["ports"].items().iter().map(|p| p["nodePort"].as_int().unwrap_or(0)).collect()
     };
-    if needs_node_port(o) && !needs_node_port(n) && numbers(n) == numbers(o) {
+    let had = numbers(o);
+    let has_new = numbers(n).iter().any(|number| *number != 0 && !had.contains(number));
+    if needs_node_port(o) && !needs_node_port(n) && !has_new {
         for port in n.get_mut("ports").map(Value::items_mut).unwrap_or_default() {
             port.remove("nodePort");
         }

@@ -64,7 +64,9 @@ pub(super) fn mutate(review: &mut Review<'_>) {
 /// Refuses a pod or claim out of bounds.
 pub(super) fn validate(review: &Review<'_>) -> Result<(), ApiError> {
     let pod = review.creates("", "pods") || review.request.subresource == "resize";
-    let claim = review.is("", "persistentvolumeclaims");
+    // One that is older than the range has to get rid of its finalizers.
+    let going = review.old.is_some_and(|old| api::meta::deletion_timestamp(old).is_some());
+    let claim = review.is("", "persistentvolumeclaims") && !going;
     if !pod && !claim {
         return Ok(());
     }

@@ -114,7 +114,7 @@ pub(super) fn one_default_priority(review: &Review<'_>) -> Result<(), ApiError> 
     }
 }
 
-/// A pod is resized only on a node that is there, and to no more than all that the node has.
+/// A pod is resized only on a node that is there and can do it, and to no more than all that the node has.
 pub(super) fn validate_resize(review: &Review<'_>) -> Result<(), ApiError> {
     let resized = review.resource.plural == "pods" && review.request.subresource == "resize";
     let Some(old) = review.old.filter(|_| resized) else { return Ok(()) };
@@ -125,6 +125,16 @@ pub(super) fn validate_resize(review: &Review<'_>) -> Result<(), ApiError> {
     let Some(found) = review.api.cache.shelf("minions").get(node) else {
         return Err(review.forbidden(format!("node {node:?} not found")));
     };
+    let has = |feature: &str| {
+        found.tree()["status"]["declaredFeatures"].items().iter().any(|it| it.text() == feature)
+    };
+    let needed = api::features::for_resize(&old["spec"], &review.object["spec"]);
+    let missing = needed.filter(|feature| !has(feature)).collect::<Vec<_>>().join(", ");
+    if !missing.is_empty() {
+        return Err(review.forbidden(format!(
+            "pod update requires features {missing} which are not available on node {node:?}"
+        )));
+    }
     let (node, wanted) = (found.tree(), api::quota::pod_total(&review.object["spec"], "requests"));
     let lacking = |name: &str| {
         let amount = if name == "cpu" { Quantity::milli_value } else { Quantity::value };

@@ -96,7 +96,7 @@ impl Service {
     }
 
     fn agent(&self, node: &str) -> Result<crate::nodes::Agent, Status> {
-        self.api.nodes.client(node).map_err(|error| status(&error))
+        self.api.nodes.session(node).map_err(|error| status(&error))
     }
 }
 
@@ -168,7 +168,8 @@ impl Node for Service {
         let user = user(&call)?;
         let ask = call.into_inner();
         self.node_check(&user, "get", "stats", &ask.node)?;
-        self.agent(&ask.node)?.stats(ask).await.map_err(|e| failed(&e))
+        let mut agent = self.api.nodes.client(&ask.node).map_err(|error| status(&error))?;
+        agent.stats(ask).await.map_err(|e| failed(&e))
     }
 }
 

@@ -201,7 +201,7 @@ pub(crate) async fn claim(
         service.remove_at(&["spec", "ipFamilies"]);
         service.remove_at(&["spec", "ipFamilyPolicy"]);
     } else {
-        families(service, api.network.range.family(), api.network.second.is_some())?;
+        families(service, old, api.network.range.family(), api.network.second.is_some())?;
     }
     claim_ip(api, service, old, &mut claims)?;
     claim_ports(api, service, old, &mut claims)?;
@@ -210,19 +210,39 @@ pub(crate) async fn claim(
 
 /// Settles the families of addresses: the cluster's `usual` one, and with `dual` the other as well. A headless service without a
 /// selector may have whatever addresses somebody gives it.
-fn families(service: &mut Value, usual: &'static str, dual: bool) -> Result<(), ApiError> {
+fn families(
+    service: &mut Value,
+    old: Option<&Value>,
+    usual: &'static str,
+    dual: bool,
+) -> Result<(), ApiError> {
     let other = |family: &str| if family == "IPv4" { "IPv6" } else { "IPv4" };
     let spec = &service["spec"];
     let free = spec["clusterIP"].text() == "None" && spec["selector"].is_empty();
     let both = free || dual;
-    let policy = spec["ipFamilyPolicy"].text().to_owned();
+    let was = old.map_or(&Value::Null, |old| &old["spec"]);
+    let policy = match [spec, was].map(|spec| spec["ipFamilyPolicy"].text()) {
+        ["", ""] if free => "RequireDualStack",
+        ["", ""] => "SingleStack",
+        ["", policy] | [policy, _] => policy,
+    }
+    .to_owned();
     let mut errors = FieldErrors::new();
+    for (list, what) in [("clusterIPs", "cluster IPs"), ("ipFamilies", "IP families")] {
+        if policy == "SingleStack" && spec[list].items().len() == 2 && spec[list] != was[list] {
+            let why = format!(
+                "must be 'RequireDualStack' or 'PreferDualStack' when multiple {what} are specified"
+            );
+            errors.invalid("spec.ipFamilyPolicy", policy.as_str(), why);
+        }
+    }
+    let is_sound = errors.is_empty();
     if policy == "RequireDualStack" && !both {
         let why = "this cluster is not configured for dual-stack services";
         errors.invalid("spec.ipFamilyPolicy", policy.as_str(), why);
     }
     for (i, family) in spec["ipFamilies"].items().iter().enumerate() {
-        if family.text() == other(usual) && !both {
+        if family.text() == other(usual) && !both && is_sound {
             let field = format!("spec.ipFamilies[{i}]");
             errors.invalid(field, family.clone(), "not configured on this cluster");
         }
@@ -237,12 +257,6 @@ fn families(service: &mut Value, usual: &'static str, dual: bool) -> Result<(), 
     if listed.len() < given.len() {
         listed = given;
     }
-    let policy = match (policy.as_str(), free) {
-        ("", true) if listed.len() != 1 => "RequireDualStack",
-        ("", false) if listed.len() == 2 => "RequireDualStack",
-        ("", _) => "SingleStack",
-        (given, _) => given,
-    };
     let families = match (listed.as_slice(), both && policy != "SingleStack") {
         ([], true) => vec![usual.into(), other(usual).into()],
         ([], false) => vec![usual.into()],
@@ -486,7 +500,7 @@ mod tests {
     use super::*;
 
     fn settled(service: &mut Value, usual: &'static str, dual: bool) -> Option<(String, String)> {
-        families(service, usual, dual).ok()?;
+        families(service, None, usual, dual).ok()?;
         let spec = &service["spec"];
         let families: Vec<_> = spec["ipFamilies"].items().iter().map(Value::text).collect();
         Some((spec["ipFamilyPolicy"].text().to_owned(), families.join(" ")))
@@ -530,7 +544,7 @@ mod tests {
                 None,
                 Some(("PreferDualStack", "IPv6 IPv4")),
             ),
-            (r#"{"ipFamilies":["IPv4","IPv6"],"ipFamilyPolicy":"SingleStack"}"#, None, single),
+            (r#"{"ipFamilies":["IPv4","IPv6"],"ipFamilyPolicy":"SingleStack"}"#, None, None),
             (
                 r#"{"clusterIP":"None"}"#,
                 Some(("RequireDualStack", "IPv4 IPv6")),
@@ -539,8 +553,8 @@ mod tests {
             (r#"{"clusterIP":"None","selector":{"a":"b"}}"#, single, single),
             (
                 r#"{"clusterIP":"None","ipFamilies":["IPv6"]}"#,
-                Some(("SingleStack", "IPv6")),
-                Some(("SingleStack", "IPv6")),
+                Some(("RequireDualStack", "IPv6 IPv4")),
+                Some(("RequireDualStack", "IPv6 IPv4")),
             ),
         ];
         for (spec, one, two) in cases {

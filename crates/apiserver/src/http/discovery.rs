@@ -369,13 +369,20 @@ fn openapi(
             }
             reply(&index, Format::Json)
         }
-        _ => match super::path::parse(path.strip_prefix("/openapi/v3/")?) {
-            Target::Version { group, version } if catalog.has_version(&group, &version) => {
-                let name = format!("/openapi/v3/{group}/{version}");
-                json(&name, &|| api::openapi::document(catalog, &group, &version))
+        _ => {
+            let of = path.strip_prefix("/openapi/v3/")?;
+            match super::path::parse(of) {
+                Target::Version { group, version } if catalog.has_version(&group, &version) => {
+                    let name = format!("/openapi/v3/{group}/{version}");
+                    json(&name, &|| api::openapi::document(catalog, &group, &version))
+                }
+                // client-go fetches all that the index names.
+                _ if api::openapi::index(catalog, &|_| String::new())["paths"].has(of) => {
+                    reply(&api::openapi::plain_document(of), Format::Json)
+                }
+                _ => return None,
             }
-            _ => return None,
-        },
+        }
     })
 }
 

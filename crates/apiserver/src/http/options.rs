@@ -37,7 +37,7 @@ pub(crate) fn watch(query: &Query) -> Result<WatchOptions, ApiError> {
     Ok(WatchOptions {
         list: list(query, true)?,
         bookmarks: query.flag("allowWatchBookmarks"),
-        initial_events: query.get("sendInitialEvents").map(|_| query.flag("sendInitialEvents")),
+        initial_events: query.given_flag("sendInitialEvents"),
         timeout: u64::try_from(timeout).ok().map(Duration::from_secs),
     })
 }
@@ -87,7 +87,7 @@ pub(crate) fn delete(
     let mut options = DeleteOptions {
         grace_s: query.int("gracePeriodSeconds")?,
         propagation: Some(query.text("propagationPolicy")).filter(|p| !p.is_empty()),
-        orphan: query.get("orphanDependents").map(|orphan| orphan == "true"),
+        orphan: query.given_flag("orphanDependents"),
         dry_run_given: query.all("dryRun"),
         ..DeleteOptions::default()
     };

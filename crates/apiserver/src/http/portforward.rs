@@ -52,7 +52,7 @@ pub(crate) async fn answer(
     let Place { node, uid, .. } = api.place(request, None).await?;
     let door = upgrade::door(parts, &WEBSOCKET, &SPDY)?;
     let target = Target {
-        agent: api.nodes.client(&node)?,
+        agent: api.nodes.session(&node)?,
         namespace: request.namespace.clone(),
         pod: request.name.clone(),
         uid,
@@ -167,7 +167,11 @@ async fn pairs(target: Target, mut streams: mpsc::Receiver<Stream>) {
 async fn pair(target: Target, stream: Stream, error: Stream) {
     let (data, said) = (stream.out(), error.out());
     match port(stream.header("port")) {
-        Ok(port) => forward(target, port, stream.input, data, said).await,
+        Ok(port) => tokio::select! {
+            () = forward(target, port, stream.input, data, said) => {}
+            // kubectl waits for this end, and would take any text for the end of all.
+            _reset = stream.wanted => error.out().end().await,
+        },
         Err(error) => {
             said.send(error.message().as_bytes()).await;
             said.end().await;

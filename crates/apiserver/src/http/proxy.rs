@@ -71,7 +71,7 @@ pub(crate) async fn answer(
     let tls = ClientTls { ca: String::new(), identity: None, server_name: None };
     let callee = Callee { url: &url, address: None, tls: Some(&tls), unproved: true };
     let answer = forward(ctx, parts, body, &callee, &[]).await?;
-    relinked(answer, prefix).await
+    relinked(answer, &format!("{scheme}://{address}"), prefix).await
 }
 
 /// What follows the first `count` segments of a path, as it was written; none without the slash that ends them.
@@ -104,12 +104,18 @@ const LINKS: [&str; 8] =
 /// The largest page whose links are changed.
 const PAGE_BYTES_MAX: usize = 16 << 20;
 
-/// An answer whose links from the root lead through the proxy again, as upstream changes them.
-async fn relinked(answer: HttpResponse, prefix: &str) -> Result<HttpResponse, ApiError> {
+/// An answer whose links from the root, and redirection to its own `origin`, lead through the proxy again, as upstream changes them.
+async fn relinked(
+    answer: HttpResponse,
+    origin: &str,
+    prefix: &str,
+) -> Result<HttpResponse, ApiError> {
     let (mut head, body) = answer.into_parts();
     let text = |value: &HeaderValue| value.to_str().unwrap_or_default().to_owned();
-    if let Some(to) = head.headers.get(header::LOCATION).map(text)
-        && let Ok(to) = HeaderValue::from_str(&inside(&to, prefix))
+    let own = |to| str::strip_prefix(to, origin).filter(|path| path.starts_with('/'));
+    let location = head.headers.get(header::LOCATION).map(text);
+    if let Some(to) = &location
+        && let Ok(to) = HeaderValue::from_str(&inside(own(to).unwrap_or(to), prefix))
     {
         head.headers.insert(header::LOCATION, to);
     }

@@ -29,7 +29,12 @@ impl Query {
 
     /// Whether a key is set to something true; `?watch` alone counts.
     pub(crate) fn flag(&self, key: &str) -> bool {
-        self.get(key).is_some_and(|v| !matches!(v, "0" | "false" | "False" | "F" | "f" | "FALSE"))
+        self.given_flag(key) == Some(true)
+    }
+
+    /// The same, where absent is not false. All but two words are true, such as Python's `True`.
+    pub(crate) fn given_flag(&self, key: &str) -> Option<bool> {
+        self.get(key).map(|v| v != "0" && !v.eq_ignore_ascii_case("false"))
     }
 
     /// A number.

@@ -81,7 +81,7 @@ pub(crate) async fn answer(
     if exec && start.command.is_empty() {
         return Err(ApiError::BadRequest("you must specify at least 1 command".into()));
     }
-    let remote = Remote { agent: api.nodes.client(&place.node)?, start, exec };
+    let remote = Remote { agent: api.nodes.session(&place.node)?, start, exec };
     let promised = upgrade::promised(parts)?;
     let response = door.response();
     ctx.tasks.job(async move {
@@ -152,33 +152,31 @@ async fn websocket(socket: Socket, protocol: &'static str, remote: Remote) {
             return;
         }
     };
-    let mut input = Some(input);
-    loop {
-        tokio::select! {
-            received = receive.next() => {
-                let Some(Ok(received)) = received else { return };
-                if matches!(received, Message::Close(_)) {
-                    return;
-                }
-                if let (Some(sender), Some(next)) = (&input, from_client(&plain(protocol, received)))
-                    && sender.send(message(next)).await.is_err()
-                {
-                    input = None;
-                }
-            }
-            (channel, data, last) = next(&mut outputs) => {
-                if let Some(said) = said(protocol, channel, &data)
-                    && send.send(said).await.is_err()
-                {
-                    return;
-                }
-                if last {
-                    // The client may have closed first.
-                    let _gone = send.send(goodbye()).await;
-                    return;
-                }
+    // Side by side: a command may take no more input until its output was taken.
+    let reading = async {
+        while let Some(Ok(received)) = receive.next().await
+            && !received.is_close()
+        {
+            if let Some(next) = from_client(&plain(protocol, received)) {
+                let _ended = input.send(message(next)).await;
             }
         }
+    };
+    let writing = async {
+        loop {
+            let (channel, data, last) = next(&mut outputs).await;
+            if let Some(said) = said(protocol, channel, &data) {
+                send.send(said).await?;
+            }
+            if last {
+                return send.send(goodbye()).await;
+            }
+        }
+    };
+    tokio::select! {
+        () = reading => {}
+        // The client may have closed first.
+        _gone = writing => {}
     }
 }
 

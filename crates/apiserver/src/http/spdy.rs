@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::{Buf as _, Bytes, BytesMut};
 use flate2::{Compress, Compression, Decompress, FlushCompress, FlushDecompress};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
 /// The largest frame taken.
 const FRAME_BYTES_MAX: usize = 4 << 20;
@@ -246,6 +246,8 @@ pub(crate) struct Stream {
     pub(crate) input: mpsc::Receiver<Bytes>,
     /// Where frames go out.
     pub(crate) frames: mpsc::Sender<Vec<u8>>,
+    /// Has ended when the client has reset the stream: it wants nothing more of it.
+    pub(crate) wanted: oneshot::Receiver<()>,
 }
 
 impl Stream {
@@ -298,6 +300,7 @@ async fn receive(
 ) -> Result<(), Error> {
     let (mut decoder, mut replies) = (Decoder::new(), Replies::new()?);
     let mut inputs: HashMap<u32, mpsc::Sender<Bytes>> = HashMap::new();
+    let mut wishes: HashMap<u32, oneshot::Sender<()>> = HashMap::new();
     let gone = |_| Error::Protocol("the session has ended");
     loop {
         while let Some(frame) = decoder.next()? {
@@ -311,7 +314,11 @@ async fn receive(
                         inputs.insert(stream, sender);
                     }
                     frames.send(replies.accept(stream)?).await.map_err(|_| gone(()))?;
-                    let stream = Stream { id: stream, headers, input, frames: frames.clone() };
+                    let (wish, wanted) = oneshot::channel();
+                    wishes.retain(|_, wish| !wish.is_closed());
+                    wishes.insert(stream, wish);
+                    let frames = frames.clone();
+                    let stream = Stream { id: stream, headers, input, frames, wanted };
                     opened.send(stream).await.map_err(|_| gone(()))?;
                 }
                 Frame::Data { stream, data, fin } => {
@@ -327,7 +334,7 @@ async fn receive(
                         inputs.remove(&stream);
                     }
                 }
-                Frame::Reset { stream } => drop(inputs.remove(&stream)),
+                Frame::Reset { stream } => drop((inputs.remove(&stream), wishes.remove(&stream))),
                 // What the client sent comes back; ours have even numbers, and there are none.
                 Frame::Ping(id) if id % 2 == 1 => {
                     frames.send(control(PING, &id.to_be_bytes())).await.map_err(|_| gone(()))?;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use api::error::{ApiError, FieldErrors};
 use api::object::Value;
-use futures::{SinkExt as _, StreamExt as _};
+use futures::StreamExt as _;
 use http::request::Parts;
 use http::{HeaderValue, header};
 use http_body::Frame;
@@ -13,8 +13,7 @@ use wire::apiserver::LogsRequest;
 
 use super::path::ResourcePath;
 use super::query::Query;
-use super::upgrade::{self, Door};
-use super::{HttpBody, HttpResponse, portforward, proxy, session, verb_of};
+use super::{HttpBody, HttpResponse, portforward, proxy, session, upgrade, verb_of};
 use crate::layers::rbac::Attributes;
 use crate::nodes::agent_error;
 use crate::registry::Api;
@@ -90,9 +89,6 @@ fn connection(request: &Request, path: &ResourcePath, query: &Query) -> Value {
     wanted
 }
 
-/// How logs come over a WebSocket.
-const LOG_PROTOCOLS: [&str; 3] = ["binary.k8s.io", "base64.binary.k8s.io", ""];
-
 async fn log(
     api: &Api,
     ctx: &daemon::Context,
@@ -120,24 +116,13 @@ async fn log(
         tail_lines: query.int("tailLines")?,
         limit_bytes: query.int("limitBytes")?,
     };
-    let mut agent = api.nodes.client(&place.node)?;
-    let mut chunks = agent.logs(ask).await.map_err(|status| agent_error(&status))?.into_inner();
+    let mut agent = api.nodes.session(&place.node)?;
+    let chunks = agent.logs(ask).await.map_err(|status| agent_error(&status))?.into_inner();
     if upgrade::is_websocket(parts) {
-        let door = upgrade::door(parts, &LOG_PROTOCOLS, &[])?;
-        let (promised, response) = (upgrade::promised(parts)?, door.response());
-        let Door::WebSocket { protocol, .. } = door else { return Ok(response) };
-        ctx.tasks.job(async move {
-            let Some(io) = upgrade::upgraded(promised).await else { return };
-            let mut socket = upgrade::socket(io).await;
-            while let Some(Ok(chunk)) = chunks.next().await {
-                if socket.send(upgrade::message(protocol, None, &chunk.data)).await.is_err() {
-                    return;
-                }
-            }
-            // The client may have gone.
-            let _gone = socket.close(None).await;
+        let chunks = tokio_stream::StreamExt::map_while(chunks, Result::ok);
+        return upgrade::tell(ctx, parts, |protocol| {
+            chunks.map(|chunk| upgrade::message(protocol, None, &chunk.data))
         });
-        return Ok(response);
     }
     let frames = chunks.map(|chunk| chunk.map(|chunk| Frame::data(chunk.data)));
     let mut response = http::Response::new(HttpBody::new(StreamBody::new(frames)));

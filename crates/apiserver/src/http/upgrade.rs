@@ -5,9 +5,9 @@ use std::task::{Context, Poll};
 
 use api::error::ApiError;
 use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use bytes::{Buf as _, Bytes};
-use futures::{Sink as _, Stream as _};
+use futures::{Sink as _, Stream, StreamExt as _, TryStreamExt as _};
 use http::request::Parts;
 use http::{HeaderValue, StatusCode, header};
 use hyper::upgrade::OnUpgrade;
@@ -23,6 +23,9 @@ use super::{HttpResponse, full};
 /// Clients send some 32 KiB at a time.
 const MESSAGE_BYTES_MAX: usize = 4 << 20;
 const STREAM_PROTOCOL: &str = "x-stream-protocol-version";
+const TOKEN_PROTOCOL: &str = "base64url.bearer.authorization.k8s.io.";
+/// How logs and watches come over a WebSocket.
+const ONE_WAY_PROTOCOLS: [&str; 3] = ["binary.k8s.io", "base64.binary.k8s.io", ""];
 
 pub(crate) type Io = TokioIo<hyper::upgrade::Upgraded>;
 pub(crate) type Socket = WebSocketStream<Io>;
@@ -38,6 +41,23 @@ pub(crate) enum Door {
 pub(crate) fn is_websocket(parts: &Parts) -> bool {
     let wish = parts.headers.get(header::UPGRADE).and_then(|wish| wish.to_str().ok());
     wish.is_some_and(|wish| wish.eq_ignore_ascii_case("websocket"))
+}
+
+/// Browsers can give a WebSocket no header but its protocols, so one of these may be a token. It is put where others have it, and
+/// is passed on as little as that.
+pub(crate) fn move_token(parts: &mut Parts) {
+    let offered = parts.headers.get_all(header::SEC_WEBSOCKET_PROTOCOL).iter();
+    let offered = offered.filter_map(|line| line.to_str().ok()).flat_map(|line| line.split(','));
+    let (tokens, others): (Vec<_>, Vec<_>) =
+        offered.map(str::trim).partition(|protocol| protocol.starts_with(TOKEN_PROTOCOL));
+    let Some(token) = tokens.first() else { return };
+    // What is no token is refused as a wrong one is.
+    let token = URL_SAFE_NO_PAD.decode(&token[TOKEN_PROTOCOL.len()..]).unwrap_or_default();
+    let bearer = HeaderValue::from_bytes(&[b"Bearer ", &token[..]].concat());
+    if let (Ok(bearer), Ok(others)) = (bearer, HeaderValue::from_str(&others.join(", "))) {
+        parts.headers.insert(header::SEC_WEBSOCKET_PROTOCOL, others);
+        parts.headers.entry(header::AUTHORIZATION).or_insert(bearer);
+    }
 }
 
 /// Reads the wish from a request's headers. The protocols are in the order of our preference; the empty one is for clients
@@ -71,6 +91,30 @@ pub(crate) fn door(
         "spdy/3.1" => Ok(Door::Spdy { protocol: choose(spdy, &text(STREAM_PROTOCOL))? }),
         _ => Err(ApiError::BadRequest("Upgrade request required".into())),
     }
+}
+
+/// Answers with a WebSocket on which only we speak: the `messages` for the protocol that was agreed on, until either side ends.
+///
+/// # Errors
+/// 400 for a client that wants no protocol of ours.
+pub(crate) fn tell<S: Stream<Item = Message> + Send + 'static>(
+    ctx: &daemon::Context,
+    parts: &mut Parts,
+    messages: impl FnOnce(&'static str) -> S,
+) -> Result<HttpResponse, ApiError> {
+    let door = door(parts, &ONE_WAY_PROTOCOLS, &[])?;
+    let (Door::WebSocket { protocol, .. } | Door::Spdy { protocol }) = door;
+    let (promised, messages) = (promised(parts)?, messages(protocol));
+    ctx.tasks.job(async move {
+        let Some(io) = upgraded(promised).await else { return };
+        let (to, from) = socket(io).await.split();
+        tokio::select! {
+            // The client may have gone.
+            _gone = messages.map(Ok).forward(to) => {}
+            _gone = from.try_for_each(async |_| Ok(())) => {}
+        }
+    });
+    Ok(door.response())
 }
 
 /// The promise of an upgraded connection.

@@ -1,4 +1,4 @@
-//! A watch as a response: one JSON line an event, sent as soon as it happens.
+//! A watch as a response: one JSON line an event, or one message of a WebSocket, sent as soon as it happens.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -10,17 +10,20 @@ use api::object::Value;
 use bytes::{Bytes, BytesMut};
 use futures::StreamExt as _;
 use http::StatusCode;
+use http::request::Parts;
 use http_body::Frame;
 use http_body_util::StreamBody;
 use tokio::time::{Interval, Sleep};
+use tokio_tungstenite::tungstenite::Message;
 
 use super::negotiate::{Accepted, Form};
-use super::{HttpBody, HttpResponse, render};
+use super::query::Query;
+use super::render::{self, Include};
+use super::{HttpBody, HttpResponse, upgrade};
 use crate::registry::Api;
 use crate::registry::watch::{Event, EventKind, Watcher};
 use crate::request::Format;
 
-/// Events put into one chunk, if they are there at once.
 const CHUNK_BYTES: usize = 48 << 10;
 /// What an event has beside its object.
 const FRAME_BYTES: usize = 32;
@@ -32,8 +35,10 @@ const TIMEOUT: Duration = Duration::from_secs(3600);
 pub(crate) fn answer(
     api: &Arc<Api>,
     ctx: &daemon::Context,
+    parts: &mut Parts,
     watcher: Watcher,
     accepted: Accepted,
+    query: &Query,
 ) -> Result<HttpResponse, ApiError> {
     let content_type = match accepted.format {
         Format::Json => "application/json",
@@ -49,13 +54,25 @@ pub(crate) fn answer(
     let mut bookmarks = tokio::time::interval(BOOKMARK_EVERY);
     bookmarks.reset();
     let end = Box::pin(tokio::time::sleep(watcher.timeout.unwrap_or(TIMEOUT)));
-    let encoder = Encoder { api: api.clone(), accepted, columns_sent: false };
+    let include = match accepted.form {
+        Form::Table { .. } => render::include(query)?,
+        _ => Include::Metadata,
+    };
+    let is_socket = upgrade::is_websocket(parts);
+    let chunk_bytes = if is_socket { 0 } else { CHUNK_BYTES };
+    let encoder = Encoder { api: api.clone(), accepted, include, chunk_bytes, columns_sent: false };
     let live = Live { watcher, encoder, bookmarks, end, over: false };
-    let chunks = futures::stream::unfold(live, |mut live| async move {
-        let chunk = live.next().await?;
-        Some((Ok::<_, std::convert::Infallible>(Frame::data(chunk)), live))
-    });
-    let body = StreamBody::new(chunks.take_until(ctx.shutdown.clone().cancelled_owned()));
+    let chunks = futures::stream::unfold(live, async |mut live| Some((live.next().await?, live)));
+    let chunks = chunks.take_until(ctx.shutdown.clone().cancelled_owned());
+    if is_socket {
+        let message = move |event: Bytes| match accepted.format {
+            // A message knows its length.
+            Format::Protobuf => Message::Binary(event.slice(size_of::<u32>()..)),
+            _ => Message::text(String::from_utf8_lossy(&event).into_owned()),
+        };
+        return upgrade::tell(ctx, parts, |_| chunks.map(message));
+    }
+    let body = StreamBody::new(chunks.map(Frame::data).map(Ok::<_, std::convert::Infallible>));
     let mut response = http::Response::new(HttpBody::new(body));
     *response.status_mut() = StatusCode::OK;
     let value = http::HeaderValue::from_static(content_type);
@@ -108,6 +125,9 @@ impl Live {
 struct Encoder {
     api: Arc<Api>,
     accepted: Accepted,
+    include: Include,
+    /// Events that are there at once share a chunk until it has so much.
+    chunk_bytes: usize,
     columns_sent: bool,
 }
 
@@ -116,7 +136,7 @@ impl Encoder {
     fn batch(&mut self, watcher: &mut Watcher, first: Event) -> (Bytes, bool) {
         let (mut bytes, mut events) = (first.entry.bytes.len() + FRAME_BYTES, vec![first]);
         let mut failure = None;
-        while bytes < CHUNK_BYTES {
+        while bytes < self.chunk_bytes {
             let Ok(Some(event)) = watcher.try_next().map_err(|error| failure = Some(error)) else {
                 break;
             };
@@ -163,7 +183,7 @@ impl Encoder {
         let rows = if event.kind == EventKind::Bookmark {
             Vec::new()
         } else {
-            vec![render::row(resource, &value, self.api.clock.now(), render::Include::Metadata)]
+            vec![render::row(resource, &value, self.api.clock.now(), self.include)]
         };
         let mut table = render::table_head(beta);
         if let Some(version) = value.at(&["metadata", "resourceVersion"]) {

@@ -132,11 +132,12 @@ fn path_covers(rule: &str, path: &str) -> bool {
 }
 
 fn resource_covers(rule: &str, resource: &str, subresource: &str) -> bool {
-    if rule == "*" {
+    // A review may ask for `pods/exec` as its resource.
+    if rule == "*" || (subresource.is_empty() && rule == resource) {
         return true;
     }
     match rule.split_once('/') {
-        None => subresource.is_empty() && rule == resource,
+        None => false,
         Some(("*", sub)) => sub == subresource,
         Some((name, sub)) => name == resource && sub == subresource,
     }

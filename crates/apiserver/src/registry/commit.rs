@@ -75,9 +75,14 @@ impl Ready {
         Self { key, value: stored_bytes(resource, &object) }
     }
 
+    /// As it is served once it is stored at `revision`; a dry run shows it without.
+    pub(crate) fn entry(&self, revision: i64) -> Arc<Entry> {
+        Entry::new(&self.value, revision)
+    }
+
     /// The object again, for another try.
     pub(crate) fn object(&self, resource: &Resource) -> Value {
-        let mut object = super::list::parsed(resource, &Entry::new(&self.value, 0));
+        let mut object = super::list::parsed(resource, &self.entry(0));
         object.remove_at(&["metadata", "resourceVersion"]);
         object
     }
@@ -94,9 +99,9 @@ impl Api {
     ) -> Result<Committed, ApiError> {
         let (key, value) = (object.key.clone(), object.value.clone());
         let lease = if resource.storage_prefix == "events" { self.event_lease().await? } else { 0 };
-        let write = Write::Put { key: key.clone(), value: value.clone(), lease };
+        let write = Write::Put { key: key.clone(), value, lease };
         match self.transact(key, write, expected, claims).await? {
-            Ok(revision) => Ok(Committed::Done(Entry::new(&value, revision))),
+            Ok(revision) => Ok(Committed::Done(object.entry(revision))),
             Err(other) => Ok(other),
         }
     }

@@ -73,7 +73,7 @@ impl Api {
                 // Shows what it would get; nothing is claimed.
                 let mut shown = candidate;
                 hooks::on_write(self, resource, &mut shown, None).await?;
-                return Ok(Entry::new(&super::commit::stored_bytes(resource, &shown), 0));
+                return Ok(self.ready(resource, shown).await?.entry(0));
             }
             match self.store_new(resource, candidate).await {
                 Err(ApiError::GeneratedNameTaken { .. }) if generated => {}
@@ -134,10 +134,6 @@ impl Api {
         api::defaults::apply(&mut object, resource);
         let now = self.clock.now();
         track.record(None, &mut object, request, now);
-        if api::meta::name(&object).is_empty() && !api::meta::generate_name(&object).is_empty() {
-            let name = api::name::generate(api::meta::generate_name(&object), rand::random());
-            api::meta::set(&mut object, "name", name);
-        }
         let mut review =
             admission::Review { api: self, request, resource, object: &mut object, old: None };
         admission::mutate(&mut review).await?;

@@ -87,12 +87,12 @@ impl Api {
             let (committed, gone) = match step {
                 Step::Nothing => (Committed::Done(entry.clone()), false),
                 Step::Remove(object) if options.dry_run => {
-                    let bytes = super::commit::stored_bytes(resource, &object);
-                    (Committed::Done(Entry::new(&bytes, entry.revision)), true)
+                    let shown = self.ready(resource, *object).await?;
+                    (Committed::Done(shown.entry(entry.revision)), true)
                 }
                 Step::Mark(object) if options.dry_run => {
-                    let bytes = super::commit::stored_bytes(resource, &object);
-                    (Committed::Done(Entry::new(&bytes, entry.revision)), false)
+                    let shown = self.ready(resource, *object).await?;
+                    (Committed::Done(shown.entry(entry.revision)), false)
                 }
                 Step::Remove(object) => {
                     let claims = hooks::on_delete(self, resource, &old);

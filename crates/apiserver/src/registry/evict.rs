@@ -114,7 +114,7 @@ impl Api {
         }
         let Some(budget) = covering.pop() else { return Ok(None) };
         if !covering.is_empty() {
-            return Err(ApiError::Internal(
+            return Err(ApiError::Unexpected(
                 "This pod has more than one PodDisruptionBudget, which the eviction subresource does not support."
                     .into(),
             ));

@@ -196,20 +196,21 @@ pub(crate) fn check(options: &ListOptions) -> Result<(), ApiError> {
     let mut errors = FieldErrors::new();
     let field = "resourceVersionMatch";
     let matching = options.version_match.as_str();
-    if !options.continue_token.is_empty() {
-        if !matching.is_empty() {
-            errors.forbidden(field, "resourceVersionMatch is forbidden for continue");
-        } else if !options.version.is_empty() && options.version != "0" {
-            return Err(ApiError::BadRequest(
-                "specifying resource version is not allowed when using continue".into(),
-            ));
+    let goes_on = !options.continue_token.is_empty();
+    if goes_on && matching.is_empty() && !matches!(options.version.as_str(), "" | "0") {
+        return Err(ApiError::BadRequest(
+            "specifying resource version is not allowed when using continue".into(),
+        ));
+    }
+    for (is_wrong, when) in [
+        (options.version.is_empty(), "unless resourceVersion is provided"),
+        (goes_on, "when continue is provided"),
+    ] {
+        if is_wrong && !matching.is_empty() {
+            errors.forbidden(field, format!("resourceVersionMatch is forbidden {when}"));
         }
-    } else if !matching.is_empty() && options.version.is_empty() {
-        errors.forbidden(
-            field,
-            "resourceVersionMatch is forbidden unless resourceVersion is provided",
-        );
-    } else if !matches!(matching, "" | "Exact" | "NotOlderThan") {
+    }
+    if !matches!(matching, "" | "Exact" | "NotOlderThan") {
         errors.not_supported(field, matching, &["Exact", "NotOlderThan", ""]);
     } else if matching == "Exact" && options.version == "0" {
         errors.forbidden(
@@ -278,15 +279,17 @@ impl Api {
         }
         let pinned = exact || !after.is_empty();
         if pinned {
-            self.cache.wait(revision).await;
+            self.reach_revision(revision).await?;
             if !after.is_empty() || shelf.changed() > revision {
                 // A revision expires when the store forgets it, whatever the cache still knows.
                 self.past(resource, &request.namespace, &after, revision, 1).await?;
             }
         }
+        // Who takes any version gets all at once, as informers expect.
+        let limit = if options.version == "0" && !pinned { 0 } else { options.limit };
         // One more than a page shows whether it is the last.
-        let paged = options.limit > 0 && filter.is_empty();
-        let most = if paged { options.limit.saturating_add(1) } else { usize::MAX };
+        let paged = limit > 0 && filter.is_empty();
+        let most = if paged { limit.saturating_add(1) } else { usize::MAX };
         let whole = |(found, changed): (Found, i64)| Some((found, changed, 0_i64));
         let cached = match (filter.name(), filter.node()) {
             _ if pinned => shelf.page(&prefix, &after, revision, most),
@@ -312,7 +315,7 @@ impl Api {
         } else {
             found
         };
-        let page = cut(found, &filter, options.limit, revision.max(changed));
+        let page = cut(found, &filter, limit, revision.max(changed));
         Ok(Page { remaining: page.remaining.map(|read| read + unread), ..page })
     }
 
@@ -334,6 +337,9 @@ impl Api {
             StoreError::Compacted if !after.is_empty() => {
                 let rest = Continue { revision: NOW, after: after.to_owned() };
                 ApiError::ExpiredPage { rest: rest.write() }
+            }
+            StoreError::Compacted => {
+                ApiError::Expired("The resourceVersion for the provided list is too old.".into())
             }
             error => store_error(error),
         })?;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use api::catalog::Resource;
+use api::codec::Decoded;
 use api::error::ApiError;
 use api::object::Value;
 use api::strategy;
@@ -109,10 +110,7 @@ impl Api {
         if kind == PatchType::Strategic && resource.custom {
             return Err(ApiError::UnsupportedPatchType);
         }
-        let patch = api::codec::json::parse(&body.bytes).map_err(|error| {
-            ApiError::BadRequest(format!("error decoding patch: {}", error.message()))
-        })?;
-        check_patch(&patch, kind)?;
+        let Decoded { value: patch, strict } = read_patch(body, kind)?;
         let change = |old: Option<&Value>| {
             let old = old.ok_or_else(|| request.not_found())?;
             let patched = || -> Result<Value, ApiError> {
@@ -150,11 +148,11 @@ impl Api {
                 };
                 badly(detail)
             })?;
-            if options.validation == FieldValidation::Strict && !decoded.strict.is_empty() {
-                let all = decoded.strict.join(", ");
-                return Err(badly(format!("strict decoding error: {all}")));
+            let strict = [&strict[..], &decoded.strict].concat();
+            if options.validation == FieldValidation::Strict && !strict.is_empty() {
+                return Err(badly(format!("strict decoding error: {}", strict.join(", "))));
             }
-            decode::strictness(&decoded.strict, resource, options.validation, &request.warnings)?;
+            decode::strictness(&strict, resource, options.validation, &request.warnings)?;
             let mut object = decoded.value;
             let version = api::meta::resource_version(&object);
             let pinned = !version.is_empty() && version != api::meta::resource_version(old);
@@ -185,7 +183,7 @@ impl Api {
         }
         let decoded = match body.format {
             Format::Json | Format::Protobuf => api::codec::json::parse(&body.bytes)
-                .map(|value| api::codec::Decoded { value, strict: Vec::new() }),
+                .map(|value| Decoded { value, strict: Vec::new() }),
             Format::Yaml => api::codec::yaml::parse(&body.bytes),
         }
         .map_err(|error| {
@@ -224,6 +222,9 @@ impl Api {
             };
             let merged = api::patch::apply::apply(old, &patch, resource, writer, force)?;
             let mut object = as_its_kind(merged, &patch, request)?;
+            if api::meta::name(&object).is_empty() {
+                return Err(nameless(request));
+            }
             let namespace = if resource.namespaced { request.namespace.as_str() } else { "" };
             decode::place(&mut object, namespace, &request.name)?;
             let version = api::meta::resource_version(&patch);
@@ -301,8 +302,7 @@ impl Api {
                 Committed::Done(entry.clone())
             } else if dry_run {
                 hooks::on_write(self, resource, &mut object, Some(&old)).await?;
-                let bytes = super::commit::stored_bytes(resource, &object);
-                Committed::Done(Entry::new(&bytes, entry.revision))
+                Committed::Done(self.ready(resource, object).await?.entry(entry.revision))
             } else {
                 self.swap(resource, object, old, entry).await?
             };
@@ -444,12 +444,30 @@ fn same_kind(object: &mut Value, old: &Value, resource: &Resource) -> Result<(),
     Ok(())
 }
 
-/// Patches that are merged are objects.
-fn check_patch(patch: &Value, kind: PatchType) -> Result<(), ApiError> {
-    if kind == PatchType::Json || patch.as_object().is_some() {
-        return Ok(());
+/// A patch, and what a strict reader objects to in it. Those that are merged are objects.
+fn read_patch(body: &Body, kind: PatchType) -> Result<Decoded, ApiError> {
+    let mut patch = api::codec::json::parse_strict(&body.bytes).map_err(|error| {
+        ApiError::BadRequest(format!("error decoding patch: {}", error.message()))
+    })?;
+    if kind == PatchType::Json {
+        let unknown = patch.value.items().iter().enumerate().flat_map(|(at, operation)| {
+            let names = operation.members().map(|(name, _)| name);
+            names
+                .filter(|name| !["op", "path", "from", "value"].contains(name))
+                .map(move |name| format!("unknown field \"[{at}].{name}\""))
+        });
+        patch.strict = patch
+            .strict
+            .into_iter()
+            .chain(unknown)
+            .map(|said| format!("json patch {said}"))
+            .collect();
+        return Ok(patch);
     }
-    let why = api::codec::misread(patch, ANY_OBJECT);
+    if patch.value.as_object().is_some() {
+        return Ok(patch);
+    }
+    let why = api::codec::misread(&patch.value, ANY_OBJECT);
     let head = if kind == PatchType::Merge { "error decoding patch: " } else { "" };
     Err(ApiError::BadRequest(format!("{head}{why}")))
 }
