@@ -81,14 +81,11 @@ async fn explain(
     let pod: Pod = client.get(&key.namespace, &key.name).await.context("get the pod")?;
     let shared = live.lock().upgrade();
     if let Some(shared) = shared {
-        let mut world = shared.world.lock();
-        let ask = world.snapshot.ask(&pod);
-        return Ok(why(&ask, &mut world.snapshot));
+        return Ok(why(&pod, &mut shared.world.lock().snapshot));
     }
     let mut world = World::new(configuration.profiles.clone(), configuration.backoff);
     news::survey(client, &mut world).await.context("read the cluster")?;
-    let ask = world.snapshot.ask(&pod);
-    Ok(why(&ask, &mut world.snapshot))
+    Ok(why(&pod, &mut world.snapshot))
 }
 
 fn count(n: usize) -> u32 {

@@ -355,6 +355,8 @@ pub struct Ask {
     pub group: Option<(String, usize)>,
     /// Where it waits for others to go.
     pub nominated: String,
+    /// Whether it had a place already, and waited there for volumes or devices.
+    pub held: bool,
     /// Claims of devices.
     pub devices: Vec<Wish>,
     /// Extended resources, which devices may stand for.
@@ -456,6 +458,7 @@ impl Ask {
             node_selector: spec.node_selector.clone().unwrap_or_default(),
             group: group
                 .and_then(|(name, least)| least.parse().ok().map(|least| (name.clone(), least))),
+            held: false,
             nominated: status.and_then(|s| s.nominated_node_name.clone()).unwrap_or_default(),
             devices: wishes(pod),
             extended: Extended::of(pod),

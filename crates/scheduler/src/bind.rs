@@ -26,9 +26,10 @@ use crate::filters::{Plugin, Plugins};
 use crate::news::{self, Hear};
 use crate::place::{Nowhere, Placement};
 use crate::preempt::{Preemption, Victim, waits_for_victims};
+use crate::queue::Queue;
 use crate::seen::Pod;
 use crate::volumes::{SELECTED_NODE, Step};
-use crate::world::{Decided, World};
+use crate::world::{Decided, World, groups, is_member};
 
 /// Pods placed and bound in one go.
 const BATCH_PODS: usize = 500;
@@ -56,9 +57,8 @@ impl Shared {
     }
 
     /// Tells the world of something, and wakes the loop.
-    fn hear(&self, news: impl FnOnce(&mut World, Duration)) {
-        let now = self.ctx.clock.monotonic();
-        news(&mut self.world.lock(), now);
+    fn hear(&self, news: impl FnOnce(&mut World)) {
+        news(&mut self.world.lock());
         self.woken.notify_one();
     }
 }
@@ -85,7 +85,7 @@ pub(crate) async fn run(
         () = leading.cancelled() => return,
         () = cache.synced() => {}
     }
-    shared.hear(|world, now| news::catch_up(&cache, world, now));
+    shared.hear(|world| news::catch_up(&cache, world));
     *live.lock() = Arc::downgrade(&shared);
     tracing::info!("scheduler started");
     while !leading.is_cancelled() {
@@ -105,40 +105,47 @@ pub(crate) async fn run(
             let mut world = shared.world.lock();
             let pods = keys.iter().filter_map(|key| cache.at::<Pod>(key));
             let pods = pods.filter(|pod| world.waits(pod));
-            let (others, own) = pods.partition(|p| shared.extenders.iter().any(|e| e.cares(p)));
+            // A group stays together, even if they care for only some of it.
+            let asked = |pod: &Pod| shared.extenders.iter().any(|e| e.cares(pod) || is_member(pod));
+            let (others, own) = pods.partition(|pod| asked(pod));
             (world.decide(own), others)
         };
         decided.extend(consult(&client, &cache, &shared, others).await);
-        let (mut placed, mut refused, mut early) = (Vec::new(), Vec::new(), Vec::new());
-        let mut with_devices = Vec::new();
+        let (mut placed, mut refused, mut with_devices) = (Vec::new(), Vec::new(), Vec::new());
         for (ask, pod, placement) in decided {
             match placement {
                 Placement::Node(node) if claim_first(&client, &shared, &ask, &pod, &node).await => {
                 }
+                Placement::Node(node) if ask.devices.is_empty() => placed.push((ask, pod, node)),
                 Placement::Node(node) => {
-                    let world = shared.world.lock();
-                    let steps = world.steps(&ask, &node);
-                    let claims = world.snapshot.devices.reservations(&ask);
-                    match (steps.is_empty(), ask.devices.is_empty()) {
-                        (false, _) => early.push((ask, node, steps)),
-                        (true, true) => placed.push((ask, pod, node)),
-                        (true, false) => with_devices.push(((ask, pod, node), claims)),
-                    }
+                    let claims = shared.world.lock().snapshot.devices.reservations(&ask);
+                    with_devices.push(((ask, pod, node), claims));
                 }
                 Placement::Nowhere(why) => refused.push((ask, pod, why)),
             }
         }
         tokio::join!(
-            bind(&client, &shared, &placed),
+            bind_with_volumes(&client, &shared, placed),
             refuse(&client, &cache, &shared, &refused),
-            ask_for_volumes(&client, &shared, &early),
             async {
                 let reserved = reserve_devices(&client, &shared, with_devices).await;
                 let ready = await_devices(&client, &shared, reserved).await;
-                bind(&client, &shared, &ready).await;
+                bind_with_volumes(&client, &shared, ready).await;
             }
         );
     }
+}
+
+/// Binds the pods that have their volumes, and asks for those of the others.
+async fn bind_with_volumes(client: &Client, shared: &Shared, placed: Vec<Placed>) {
+    let (mut ready, mut early) = (Vec::new(), Vec::new());
+    for (ask, pod, node) in placed {
+        match shared.world.lock().steps(&ask, &node) {
+            steps if steps.is_empty() => ready.push((ask, pod, node)),
+            steps => early.push((ask, node, steps)),
+        }
+    }
+    tokio::join!(bind(client, shared, &ready), ask_for_volumes(client, shared, &early));
 }
 
 /// Whether the pod needs a claim for its extended resources on this node. That is made then, and the pod placed again.
@@ -150,7 +157,7 @@ async fn claim_first(client: &Client, shared: &Shared, ask: &Ask, pod: &Pod, nod
     let Some((mut claim, mappings)) = ask.extended.is_open().then(imagine).flatten() else {
         return false;
     };
-    shared.hear(|world, now| world.not_bound(ask, now));
+    shared.hear(|world| world.not_bound(ask, shared.ctx.clock.monotonic()));
     let (Key { namespace, name }, meta) = (&ask.key, &mut claim.metadata);
     meta.namespace = Some(namespace.clone());
     meta.generate_name = Some(format!("{:.38}-extended-resources-", name.replace('.', "-")));
@@ -176,16 +183,15 @@ async fn claim_first(client: &Client, shared: &Shared, ask: &Ask, pod: &Pod, nod
     true
 }
 
-/// Has the volumes made or reserved that pods need before they can be bound, and lets the pods wait for that.
+/// Has the volumes made or reserved that pods need before they can be bound, and lets the pods wait for that. For all others
+/// they are there meanwhile: a volume may tie one to its node for good.
 async fn ask_for_volumes(client: &Client, shared: &Shared, early: &[(Ask, String, Vec<Step>)]) {
     for (ask, node, steps) in early {
-        {
-            let mut world = shared.world.lock();
-            world.take_back(ask);
-            world.snapshot.nominate(ask, node);
-            let now = shared.ctx.clock.monotonic();
-            world.queue.refuse(&ask.key, now, Plugins::of(&[Plugin::VolumeBinding]));
-        }
+        // A provisioner that fails takes the node off its claim again.
+        let again = ask.held && steps.iter().any(|step| matches!(step, Step::Select(_)));
+        let waits = if again { Queue::refuse } else { Queue::expect };
+        let now = shared.ctx.clock.monotonic();
+        waits(&mut shared.world.lock().queue, &ask.key, now, Plugins::of(&[Plugin::VolumeBinding]));
         for step in steps {
             let written = match step {
                 Step::Wait => continue,
@@ -230,16 +236,20 @@ async fn consult(
     pods: Vec<Arc<Pod>>,
 ) -> Vec<Decided> {
     let mut decided = Vec::new();
-    for pod in pods {
-        match consult_about(client, cache, shared, &pod).await {
-            Ok(one) => decided.push(one),
-            Err(error) => {
-                let mut world = shared.world.lock();
-                let ask = world.snapshot.ask(&pod);
-                world.queue.fail(&ask.key, shared.ctx.clock.monotonic());
-                shared.record(&ask, &pod, "Warning", "FailedScheduling", error);
+    for together in groups(&pods) {
+        let first = decided.len();
+        for pod in together {
+            match consult_about(client, cache, shared, pod).await {
+                Ok(one) => decided.push(one),
+                Err(error) => {
+                    let mut world = shared.world.lock();
+                    let ask = world.snapshot.ask(pod);
+                    world.queue.fail(&ask.key, shared.ctx.clock.monotonic());
+                    shared.record(&ask, pod, "Warning", "FailedScheduling", error);
+                }
             }
         }
+        shared.world.lock().all_or_none(&mut decided[first..]);
     }
     decided
 }
@@ -261,7 +271,14 @@ async fn consult_about(
     let names = shared.world.lock().offer(pod);
     let nodes = names.iter().filter_map(|name| cache.get("", name)).collect();
     let verdict = extend::consult(&shared.extenders, pod, &object, nodes).await?;
-    let (ask, pod, mut placement) = shared.world.lock().decide_one(pod.clone(), Some(&verdict));
+    let (ask, pod, mut placement) = {
+        let mut world = shared.world.lock();
+        // Nobody would give up a place that it got now.
+        if !world.queue.contains(&Key::of(&pod.metadata)) {
+            return Err("the pod has gone while extenders were asked".to_owned());
+        }
+        world.decide_one(pod.clone(), Some(&verdict))
+    };
     // They also say whether the pods that would have to go should.
     if let Placement::Nowhere(nowhere) = &mut placement
         && !nowhere.preemptions.is_empty()
@@ -316,9 +333,7 @@ async fn reserve_devices(
             Ok(()) => ready.push(pod),
             Err(error) => {
                 tracing::info!(key = %pod.0.key, %error, "devices were not reserved, trying again");
-                let mut world = shared.world.lock();
-                world.take_back(&pod.0);
-                world.queue.fail(&pod.0.key, shared.ctx.clock.monotonic());
+                shared.world.lock().not_bound(&pod.0, shared.ctx.clock.monotonic());
             }
         }
     }
@@ -333,10 +348,11 @@ async fn await_devices(client: &Client, shared: &Shared, reserved: Vec<Placed>) 
         let mut world = shared.world.lock();
         match world.snapshot.devices.readiness(&placed.0, at) {
             Readiness::Ready => ready.push(placed),
-            Readiness::Waits => world.hold(&placed.0, &placed.2, now),
+            Readiness::Waits => {
+                world.queue.expect(&placed.0.key, now, Plugins::of(&[Plugin::DynamicResources]))
+            }
             Readiness::Failed(claim) => {
-                world.take_back(&placed.0);
-                world.queue.fail(&placed.0.key, now);
+                world.not_bound(&placed.0, now);
                 failed.push(claim);
             }
         }
@@ -457,7 +473,8 @@ async fn refuse(
     let at = shared.ctx.clock.now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
     let mut patches = Vec::new();
     for (ask, pod, why) in refused {
-        shared.world.lock().queue.refuse(&ask.key, now, why.by);
+        let waits = if why.preemptions.is_empty() { Queue::refuse } else { Queue::expect };
+        waits(&mut shared.world.lock().queue, &ask.key, now, why.by);
         shared.record(ask, pod, "Warning", "FailedScheduling", why.message.clone());
         // A place is not kept for who cannot have it any more.
         let in_vain =
@@ -492,12 +509,12 @@ async fn evict(
     (ask, preemption): (&Ask, &Preemption),
     at: &str,
 ) {
-    let victims: Vec<Arc<Pod>> = preemption
-        .victims
-        .iter()
-        .filter_map(|victim| cache.at::<Pod>(&victim.key))
+    let victims = preemption.victims.iter().filter_map(|victim| cache.at::<Pod>(&victim.key));
+    // One that only waits for its volumes there has to look elsewhere, but need not go.
+    let (held, victims): (Vec<_>, Vec<_>) = victims
         .filter(|pod| pod.metadata.deletion_timestamp.is_none())
-        .collect();
+        .partition(|pod| shared.world.lock().release(pod, shared.ctx.clock.monotonic()));
+    let goes = |victim: &&Victim| held.iter().all(|pod| Key::of(&pod.metadata) != victim.key);
     let message = format!("{}: preempting to accommodate a higher priority pod", ask.profile.name);
     for victim in &victims {
         let key = Key::of(&victim.metadata);
@@ -513,7 +530,7 @@ async fn evict(
             tracing::info!(%key, %error, "victim was not told why it goes");
         }
     }
-    for Victim { key, uid, .. } in &preemption.victims {
+    for Victim { key, uid, .. } in preemption.victims.iter().filter(goes) {
         let how = Delete { uid: uid.clone(), ..Delete::default() };
         match client.delete::<Pod>(&key.namespace, &key.name, how).await {
             Ok(()) => {
@@ -526,7 +543,10 @@ async fn evict(
             }
             Err(error) if error.is_not_found() => {}
             // The pod is tried again, and finds its victims again.
-            Err(error) => tracing::info!(%key, %error, "pod was not preempted"),
+            Err(error) => {
+                tracing::info!(%key, %error, "pod was not preempted");
+                shared.world.lock().queue.fail(&ask.key, shared.ctx.clock.monotonic());
+            }
         }
     }
 }

@@ -209,10 +209,18 @@ impl<'a> Cycle<'a> {
     /// Begins.
     #[must_use]
     pub fn new(ask: &'a Ask, snapshot: &'a Snapshot) -> Self {
-        let spread = Spread::count(ask, snapshot, true);
+        let mut spread = Spread::count(ask, snapshot, true);
         let volumes = snapshot.storage.demand(ask);
         let devices = snapshot.devices.wanted(ask);
-        let near = Near::count(ask, snapshot);
+        let mut near = Near::count(ask, snapshot);
+        // Or the successor of a victim would take its place, and be preempted in turn.
+        for (node, waiting) in &snapshot.nominated {
+            let Some(id) = snapshot.number(node) else { continue };
+            for (_, shape) in waiting.values().filter(|(pod, _)| goes_before(pod, ask)) {
+                near.shun(snapshot, &ask.shape, shape, id, 1);
+                spread.expect(snapshot, &ask.shape, shape, id);
+            }
+        }
         let filters =
             ask.profile.filters.iter().copied().filter(|f| f.concerns(ask, &near)).collect();
         Self { ask, snapshot, near, spread, volumes, devices, filters }
@@ -386,9 +394,12 @@ fn promised<'a>(
 ) -> impl Iterator<Item = &'a crate::ask::Takes> {
     let nominated = Some(&cycle.snapshot.nominated).filter(|all| !all.is_empty());
     let waiting = nominated.and_then(|all| all.get(node.name())).into_iter().flatten();
-    waiting
-        .filter(|(key, pod)| pod.priority >= cycle.ask.priority && **key != cycle.ask.key)
-        .map(|(_, pod)| &pod.takes)
+    waiting.map(|(_, (pod, _))| pod).filter(|pod| goes_before(pod, cycle.ask)).map(|pod| &pod.takes)
+}
+
+/// Whether the place that is kept for a nominated pod is closed to the one that asks.
+fn goes_before(nominated: &Placed, ask: &Ask) -> bool {
+    nominated.priority >= ask.priority && nominated.key != ask.key
 }
 
 fn resources(cycle: &Cycle<'_>, node: &NodeState) -> Option<Refusal> {

@@ -125,6 +125,18 @@ impl Near {
         if all_mean(&own.affinity, other, snapshot) {
             self.must.iter_mut().for_each(|m| m.add(snapshot, node, sign));
         }
+        self.shun(snapshot, own, other, node, sign);
+    }
+
+    /// The same for anti-affinity alone: one that may never come keeps others away, but is no company.
+    pub fn shun(
+        &mut self,
+        snapshot: &Snapshot,
+        own: &Shape,
+        other: &Shape,
+        node: usize,
+        sign: i64,
+    ) {
         for (term, not) in own.anti.iter().zip(&mut self.not) {
             if term.means(other, &snapshot.namespaces) {
                 not.add(snapshot, node, sign);

@@ -2,7 +2,6 @@
 //! reading of the whole cluster.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use client::cache::CacheBuilder;
 use client::transport::Scope;
@@ -20,9 +19,9 @@ use crate::seen::{NODE, POD, Pod};
 use crate::world::World;
 
 /// Tells the world of an object: its key, what it was and what it is.
-type Tell<T> = fn(&mut World, &Key, Option<&T>, Option<&Arc<T>>, Duration);
-/// Lets somebody tell the world something at the present time.
-pub type Hear = dyn Fn(&mut dyn FnMut(&mut World, Duration)) + Send + Sync;
+type Tell<T> = fn(&mut World, &Key, Option<&T>, Option<&Arc<T>>);
+/// Lets somebody tell the world something.
+pub type Hear = dyn Fn(&mut dyn FnMut(&mut World)) + Send + Sync;
 
 macro_rules! kinds {
     ($($kind:ty => $tell:expr;)*) => {
@@ -41,18 +40,18 @@ macro_rules! kinds {
                 let (hear, tell): (_, Tell<$kind>) = (hear.clone(), $tell);
                 cache.on_change::<$kind>(move |change| {
                     let (old, new) = (change.old_as(), change.new_shared());
-                    hear(&mut |world, now| tell(world, change.key, old, new.as_ref(), now));
+                    hear(&mut |world| tell(world, change.key, old, new.as_ref()));
                 });
             })*
         }
 
         /// Tells the world of all that the cache holds; what it hears twice counts once.
-        pub fn catch_up(cache: &Cache, world: &mut World, now: Duration) {
+        pub fn catch_up(cache: &Cache, world: &mut World) {
             $({
                 let tell: Tell<$kind> = $tell;
                 // One by one: all of them parsed at once would be ten times what is kept.
                 for key in cache.keys(<$kind as k8s_openapi::Resource>::KIND) {
-                    tell(world, &key, None, cache.at::<$kind>(&key).as_ref(), now);
+                    tell(world, &key, None, cache.at::<$kind>(&key).as_ref());
                 }
             })*
         }
@@ -66,7 +65,7 @@ macro_rules! kinds {
                 let tell: Tell<$kind> = $tell;
                 for object in client.list::<$kind>(&Scope::default()).await?.0 {
                     let key = Key::of(&object.metadata);
-                    tell(world, &key, None, Some(&Arc::new(object)), Duration::ZERO);
+                    tell(world, &key, None, Some(&Arc::new(object)));
                 }
             })*
             Ok(())
@@ -76,19 +75,19 @@ macro_rules! kinds {
 
 // Each after those that it refers to.
 kinds! {
-    Namespace => |world, key, _, new, now| world.namespace_changed(key, new.map(|n| &**n), now);
-    PodDisruptionBudget => |world, key, _, new, _| world.budget_changed(key, new.map(|n| &**n));
-    Service => |world, key, _, new, _| world.service_changed(key, new.map(|n| &**n));
-    StorageClass => |world, key, _, new, now| world.class_changed(key, new.map(|n| &**n), now);
-    PersistentVolume => |world, key, _, new, now| world.volume_changed(key, new.map(|n| &**n), now);
-    PersistentVolumeClaim => |world, key, _, new, now| world.claim_changed(key, new.map(|n| &**n), now);
-    CSIDriver => |world, key, _, new, now| world.driver_changed(key, new.map(|n| &**n), now);
-    CSIStorageCapacity => |world, key, _, new, now| world.room_changed(key, new.map(|n| &**n), now);
-    CSINode => |world, key, _, new, now| world.drivers_changed(key, new.map(|n| &**n), now);
-    VolumeAttachment => |world, key, _, new, now| world.attachment_changed(key, new.map(|n| &**n), now);
-    DeviceClass => |world, key, _, new, now| world.device_class_changed(key, new, now);
-    ResourceSlice => |world, key, _, new, now| world.device_slice_changed(key, new, now);
-    ResourceClaim => |world, key, _, new, now| world.device_claim_changed(key, new, now);
+    Namespace => |world, key, _, new| world.namespace_changed(key, new.map(|n| &**n));
+    PodDisruptionBudget => |world, key, _, new| world.budget_changed(key, new.map(|n| &**n));
+    Service => |world, key, _, new| world.service_changed(key, new.map(|n| &**n));
+    StorageClass => |world, key, _, new| world.class_changed(key, new.map(|n| &**n));
+    PersistentVolume => |world, key, _, new| world.volume_changed(key, new.map(|n| &**n));
+    PersistentVolumeClaim => |world, key, _, new| world.claim_changed(key, new.map(|n| &**n));
+    CSIDriver => |world, key, _, new| world.driver_changed(key, new.map(|n| &**n));
+    CSIStorageCapacity => |world, key, _, new| world.room_changed(key, new.map(|n| &**n));
+    CSINode => |world, key, _, new| world.drivers_changed(key, new.map(|n| &**n));
+    VolumeAttachment => |world, key, _, new| world.attachment_changed(key, new.map(|n| &**n));
+    DeviceClass => |world, key, _, new| world.device_class_changed(key, new);
+    ResourceSlice => |world, key, _, new| world.device_slice_changed(key, new);
+    ResourceClaim => |world, key, _, new| world.device_claim_changed(key, new);
     Node => World::node_changed;
     Pod => World::pod_changed;
 }

@@ -125,8 +125,9 @@ pub fn place_judged(
     verdict: Option<&Verdict>,
 ) -> (Placement, usize) {
     let cycle = Cycle::new(ask, snapshot);
-    // Others have left a node for it.
-    if let (Some(id), None) = (snapshot.number(&ask.nominated), verdict)
+    // Others have left a node for it, or its volumes are being made there.
+    if let Some(id) = snapshot.number(&ask.nominated)
+        && verdict.is_none_or(|verdict| verdict.scores.contains_key(&ask.nominated))
         && snapshot.node(id).is_some_and(|node| cycle.refusal(id, node).is_none())
     {
         return (Placement::Node(ask.nominated.clone()), start);

@@ -30,7 +30,8 @@ impl Default for Backoff {
 
 impl Backoff {
     fn after(self, tries: u32) -> Duration {
-        self.first.saturating_mul(1 << tries.saturating_sub(1).min(20)).min(self.most)
+        let Some(doublings) = tries.checked_sub(1) else { return Duration::ZERO };
+        self.first.saturating_mul(1 << doublings.min(20)).min(self.most)
     }
 }
 
@@ -109,6 +110,12 @@ impl Queue {
         self.pods.contains_key(key)
     }
 
+    /// Whether a pod waits, and is not being placed or bound.
+    #[must_use]
+    pub fn is_idle(&self, key: &Key) -> bool {
+        self.pods.get(key).is_some_and(|waiting| waiting.state != State::Taken)
+    }
+
     /// A pod waits no more.
     pub fn remove(&mut self, key: &Key) {
         self.put(key, State::Taken);
@@ -184,6 +191,15 @@ impl Queue {
         self.put(key, State::Refused(by, now + RETRY_ANYWAY));
     }
 
+    /// A pod has a place, and waits for what these care for: volumes, devices, the end of its victims. It has not failed, so no
+    /// backoff keeps it once that has come.
+    pub fn expect(&mut self, key: &Key, now: Duration, by: Plugins) {
+        let Some(waiting) = self.pods.get_mut(key) else { return };
+        waiting.tries = 0;
+        let has_come = by.meets(self.meanwhile);
+        self.put(key, if has_come { State::Ready } else { State::Refused(by, now + RETRY_ANYWAY) });
+    }
+
     /// A pod had a node at `now` and could not be bound.
     pub fn fail(&mut self, key: &Key, now: Duration) {
         let Some(waiting) = self.pods.get_mut(key) else { return };
@@ -193,12 +209,12 @@ impl Queue {
     }
 
     /// Something changed that these care for: whom they refused is tried again, once its backoff since that is over.
-    pub fn changed(&mut self, now: Duration, whom: Plugins) {
+    pub fn changed(&mut self, whom: Plugins) {
         self.meanwhile = self.meanwhile.and(whom);
         let met = self.refused.iter().filter(|(by, _)| by.meets(whom));
         for key in met.flat_map(|(_, keys)| keys).cloned().collect::<Vec<_>>() {
             let Some(waiting) = self.pods.get(&key) else { continue };
-            let refused = waiting.state.due().map_or(now, |anyway| anyway - RETRY_ANYWAY);
+            let refused = waiting.state.due().unwrap_or_default().saturating_sub(RETRY_ANYWAY);
             self.put(&key, State::Backoff(refused + self.backoff.after(waiting.tries)));
         }
     }
@@ -251,14 +267,25 @@ mod tests {
         queue.take(S, 10);
         queue.refuse(&key("p"), S, FIT);
         assert!(queue.take(20 * S, 10).is_empty());
-        queue.changed(20 * S, Plugins::of(&[Plugin::TaintToleration]));
+        queue.changed(Plugins::of(&[Plugin::TaintToleration]));
         assert!(queue.take(25 * S, 10).is_empty());
-        queue.changed(25 * S, FIT);
+        queue.changed(FIT);
         assert_eq!(queue.take(25 * S, 10), [key("p")]);
         queue.refuse(&key("p"), 25 * S, FIT);
-        queue.changed(26 * S, FIT);
+        queue.changed(FIT);
         assert!(queue.take(26 * S, 10).is_empty());
         assert_eq!(queue.next_due(), Some(27 * S));
+    }
+
+    #[test]
+    fn a_pod_that_has_a_place_has_no_backoff() {
+        let mut queue = Queue::default();
+        queue.add(&key("p"), 0, 1, None);
+        queue.take(S, 10);
+        queue.expect(&key("p"), S, FIT);
+        assert!(queue.take(S, 10).is_empty());
+        queue.changed(FIT);
+        assert_eq!(queue.take(S, 10), [key("p")]);
     }
 
     #[test]
@@ -266,7 +293,7 @@ mod tests {
         let mut queue = Queue::default();
         queue.add(&key("p"), 0, 1, None);
         queue.take(S, 10);
-        queue.changed(S, FIT);
+        queue.changed(FIT);
         queue.refuse(&key("p"), S, FIT);
         assert_eq!(queue.next_due(), Some(2 * S));
     }

@@ -7,9 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
+use api::features::RESTARTS_ALL;
 use api::selector::LabelSelector;
 use client::Key;
-use client::fit::{HostPort, RESTARTS_ALL};
+use client::fit::HostPort;
 use k8s_openapi::api::core::v1::{Node, Taint};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
@@ -212,7 +213,7 @@ pub struct Snapshot {
     topologies: Vec<Topology>,
     images: HashMap<String, Image>,
     /// Pods that wait for others to leave a node, by the node's name.
-    pub nominated: BTreeMap<String, BTreeMap<Key, Arc<Placed>>>,
+    pub nominated: BTreeMap<String, BTreeMap<Key, (Placed, Arc<Shape>)>>,
     /// Labels of the namespaces.
     pub namespaces: Namespaces,
     /// Selectors of Services.
@@ -368,9 +369,18 @@ impl Snapshot {
         self.users.get(claim).map(Vec::as_slice).unwrap_or_default()
     }
 
-    /// A pod takes nothing any more.
-    pub fn forget(&mut self, key: &Key) {
-        let Some(placed) = self.placed.remove(key) else { return };
+    /// Looks at the cluster as if a pod did not have its place, which is the second argument.
+    pub fn without<T>(&mut self, ask: &Ask, look: impl FnOnce(&Self, Option<&str>) -> T) -> T {
+        let placed = self.forget(&ask.key);
+        let node = placed.as_ref().map(|placed| placed.node.as_str());
+        let seen = look(self, node);
+        node.inspect(|node| self.place(ask, node));
+        seen
+    }
+
+    /// A pod takes nothing any more; returns what it took.
+    pub fn forget(&mut self, key: &Key) -> Option<Arc<Placed>> {
+        let placed = self.placed.remove(key)?;
         self.count(&placed, false);
         for claim in &placed.takes.claims {
             let claim = Key::new(key.namespace.clone(), claim.clone());
@@ -389,6 +399,7 @@ impl Snapshot {
                 self.classes[placed.class] = None;
             }
         }
+        Some(placed)
     }
 
     fn class(&mut self, shape: &Arc<Shape>) -> usize {
@@ -450,7 +461,7 @@ impl Snapshot {
         self.settle(&ask.key);
         if !node.is_empty() {
             // The class is of no use for a pod that is not there.
-            let placed = Arc::new(ask.placed(node, usize::MAX));
+            let placed = (ask.placed(node, usize::MAX), ask.shape.clone());
             self.nominated.entry(node.to_owned()).or_default().insert(ask.key.clone(), placed);
         }
     }

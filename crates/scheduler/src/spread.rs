@@ -13,6 +13,8 @@ pub struct Counts {
     constraint: Constraint,
     /// How many pods by domain.
     pods: ByDomain,
+    /// How many more are nominated there.
+    expected: ByDomain,
     /// By node: whether its pods count. Like `least` only for a hard constraint.
     counts: Vec<bool>,
     /// The fewest pods of a domain that counts.
@@ -52,6 +54,7 @@ impl Spread {
                     })
             };
             let mut pods = ByDomain::new(constraint.topology, snapshot);
+            let expected = pods.clone();
             for class in snapshot.classes() {
                 if constraint.counts(&ask.shape, &class.shape) {
                     for (node, count) in class.on.iter().filter(|(node, _)| counted(**node)) {
@@ -60,8 +63,14 @@ impl Spread {
                 }
             }
             let own = i64::from(constraint.counts(&ask.shape, &ask.shape));
-            let mut counts =
-                Counts { constraint: constraint.clone(), pods, counts: Vec::new(), least: 0, own };
+            let mut counts = Counts {
+                constraint: constraint.clone(),
+                pods,
+                expected,
+                counts: Vec::new(),
+                least: 0,
+                own,
+            };
             if hard {
                 counts.counts = (0..snapshot.node_numbers()).map(counted).collect();
                 counts.find_least(snapshot);
@@ -88,6 +97,15 @@ impl Spread {
         }
     }
 
+    /// One may come, and may not: it fills its domain, but makes room in no other.
+    pub fn expect(&mut self, snapshot: &Snapshot, own: &Shape, other: &Shape, node: usize) {
+        for counts in &mut self.constraints {
+            if counts.counts[node] && counts.constraint.counts(own, other) {
+                counts.expected.add(snapshot, node, 1);
+            }
+        }
+    }
+
     /// Why the node is refused, and whether it would help if pods went.
     #[must_use]
     pub fn refusal(&self, snapshot: &Snapshot, node: usize) -> Option<(&'static str, bool)> {
@@ -97,7 +115,8 @@ impl Spread {
                     "node(s) didn't match pod topology spread constraints (missing required label)";
                 return Some((why, false));
             };
-            let skew = pods + counts.own - counts.least;
+            let expected = counts.expected.at(snapshot, node).unwrap_or(0);
+            let skew = pods + expected + counts.own - counts.least;
             (skew > counts.constraint.max_skew)
                 .then_some(("node(s) didn't match pod topology spread constraints", true))
         })

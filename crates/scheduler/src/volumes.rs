@@ -14,6 +14,7 @@ use k8s_openapi::api::core::v1::{Node, NodeSelector, PersistentVolume, Persisten
 use k8s_openapi::api::storage::v1::{CSIDriver, CSIStorageCapacity, StorageClass};
 
 use crate::ask::{Ask, selector, selects};
+use crate::filters::Plugin;
 
 const BOUND: &str = "pv.kubernetes.io/bind-completed";
 /// The old way to name a class, which goes before the field.
@@ -42,6 +43,8 @@ struct Claim {
     named: bool,
     /// The node that was chosen for it, or empty.
     selected: String,
+    /// Its driver has given the choice back.
+    refused: bool,
     class: String,
     bytes: i64,
     access: Vec<String>,
@@ -157,7 +160,9 @@ impl Storage {
         let noted =
             |name: &str| claim.metadata.annotations.as_ref().and_then(|a| a.get(name).cloned());
         let bound = noted(BOUND).is_some();
+        let had_node = |old: &Claim| old.refused || !old.selected.is_empty();
         let read = Claim {
+            refused: noted(SELECTED_NODE).is_none() && self.claims.get(key).is_some_and(had_node),
             key: key.clone(),
             uid: claim.metadata.uid.clone().unwrap_or_default(),
             owner: claim
@@ -249,6 +254,12 @@ impl Storage {
         self.rooms.extend(room);
     }
 
+    /// Whether a driver could not make one of this pod's volumes where it was asked to.
+    #[must_use]
+    pub fn was_refused(&self, ask: &Ask) -> bool {
+        self.demand(ask).open.iter().any(|claim| claim.refused)
+    }
+
     /// What this pod's claims demand.
     #[must_use]
     pub fn demand(&self, ask: &Ask) -> Demand<'_> {
@@ -329,6 +340,12 @@ impl Storage {
                 }
                 continue;
             }
+            let is_reserved_elsewhere = |volume: &Volume| {
+                volume.claim_uid.as_ref() == Some(&claim.uid) && !on(volume.nodes.as_ref(), node)
+            };
+            if self.volumes.values().any(is_reserved_elsewhere) {
+                return Some("node(s) didn't find available persistent volumes to bind");
+            }
             if let Some(volume) = self.fitting(claim, node, &taken) {
                 taken.push(&volume.name);
                 continue;
@@ -370,10 +387,16 @@ impl Storage {
     /// What is to be written before a pod that was placed on this node can be bound to it; nothing if it can.
     #[must_use]
     pub fn steps(&self, ask: &Ask, node: &Node) -> Vec<Step> {
+        // A claim may have got its volume since the pod was placed, and elsewhere.
+        let minds = ask.profile.filters.contains(&Plugin::VolumeBinding);
+        let demand = self.demand(ask);
+        if minds && (demand.blocked.is_some() || self.refusal(&demand, node).is_some()) {
+            return vec![Step::Wait];
+        }
         let name = node.metadata.name.as_deref().unwrap_or_default();
         let mut taken: Vec<&str> = Vec::new();
         let mut steps = Vec::new();
-        for claim in self.demand(ask).open {
+        for claim in demand.open {
             steps.push(match self.fitting(claim, node, &taken) {
                 Some(volume) if volume.claim.is_none() => {
                     taken.push(&volume.name);

@@ -10,6 +10,7 @@ use crate::place::{Placement, best, place};
 use crate::preempt::Preemption;
 use crate::profile::Profile;
 use crate::scores::{SCORERS, Score, score};
+use crate::seen::Pod;
 use crate::snapshot::{NodeState, Snapshot};
 
 /// As many nodes are named in a line.
@@ -28,6 +29,8 @@ pub struct Why {
     pub(crate) nodes: usize,
     /// Where the pod is, if anywhere.
     pub(crate) on: Option<String>,
+    /// What keeps it from a node other than the rules for nodes.
+    held: Option<String>,
     /// The nodes that can run it, the best first, and what each plugin gives them.
     pub(crate) fitting: Vec<(String, Score)>,
     /// What the others say, and who says it.
@@ -42,15 +45,39 @@ pub struct Why {
 
 /// Explains a pod. One that has a node is looked at as if it had none, with all others where they are.
 #[must_use]
-pub fn why(ask: &Ask, snapshot: &mut Snapshot) -> Why {
-    let placed = snapshot.placed(&ask.key).map(|placed| placed.node.clone());
-    let on = placed.clone().or_else(|| Some(ask.node_name.clone()).filter(|name| !name.is_empty()));
-    snapshot.forget(&ask.key);
-    let why = explain(ask, snapshot, on);
-    if let Some(node) = placed {
-        snapshot.place(ask, &node);
+pub fn why(pod: &Pod, snapshot: &mut Snapshot) -> Why {
+    let ask = snapshot.ask(pod);
+    snapshot.without(&ask, |snapshot, place| {
+        let on = Some(ask.node_name.clone()).filter(|name| !name.is_empty());
+        let mut why = explain(&ask, snapshot, on);
+        if why.on.is_none() {
+            why.held = held(pod, snapshot, place, !why.fitting.is_empty());
+            why.message = why.held.clone().unwrap_or(why.message);
+        }
+        why
+    })
+}
+
+/// What keeps a pod from a node other than the rules for nodes.
+fn held(pod: &Pod, snapshot: &Snapshot, place: Option<&str>, fits: bool) -> Option<String> {
+    let spec = pod.spec.as_ref()?;
+    if let Some(gate) = spec.scheduling_gates.iter().flatten().next() {
+        let gate = &gate.name;
+        return Some(format!(
+            "It waits behind the scheduling gate {gate:?}: whoever set it has to take it away."
+        ));
     }
-    why
+    if snapshot.profiles.of(spec.scheduler_name.as_deref()).is_none() {
+        let name = spec.scheduler_name.as_deref()?;
+        return Some(format!("It waits for the scheduler {name:?}, which is not this one."));
+    }
+    if let Some(node) = place {
+        return Some(format!("It goes to {node} as soon as its volumes and devices are ready."));
+    }
+    // Its group, or an extender.
+    let conditions = pod.status.as_ref()?.conditions.as_ref().filter(|_| fits)?;
+    let said = conditions.iter().find(|c| c.type_ == "PodScheduled")?.message.as_ref()?;
+    Some(format!("At its last try: {said}"))
 }
 
 fn explain(ask: &Ask, snapshot: &Snapshot, on: Option<String>) -> Why {
@@ -93,6 +120,7 @@ fn explain(ask: &Ask, snapshot: &Snapshot, on: Option<String>) -> Why {
         profile: ask.profile.clone(),
         nodes: snapshot.node_count(),
         on,
+        held: None,
         fitting: scores.into_iter().map(|s| (name(s.node), s)).collect(),
         refused,
         hints,
@@ -249,6 +277,9 @@ impl fmt::Display for Why {
                 writeln!(f, "{} has no node yet; {name} could run it now.", self.pod)?;
             }
         }
+        if let Some(held) = &self.held {
+            writeln!(f, "{held}")?;
+        }
         self.scores(f)?;
         if !self.refused.is_empty() {
             writeln!(f, "\nWhat speaks against nodes:")?;
@@ -359,8 +390,7 @@ mod tests {
     #[test]
     fn a_pod_without_a_place_is_told_what_would_help() {
         let mut snapshot = snapshot();
-        let ask = snapshot.ask(&pod("500m"));
-        let text = why(&ask, &mut snapshot).to_string();
+        let text = why(&pod("500m"), &mut snapshot).to_string();
         for line in [
             "ns/web is nowhere: none of 3 nodes can run it.",
             "    2 nodes  too small: the pod asks for 500m cpu, more than the node has",
@@ -374,11 +404,27 @@ mod tests {
     }
 
     #[test]
+    fn a_pod_that_would_fit_is_told_what_holds_it() {
+        let refused = json!({"type": "PodScheduled", "status": "False", "message": "too few"});
+        for (pod, said) in [
+            (json!({"spec": {"schedulingGates": [{"name": "g"}]}}), "the scheduling gate \"g\""),
+            (json!({"spec": {"schedulerName": "s"}}), "waits for the scheduler \"s\""),
+            (json!({"spec": {}, "status": {"conditions": [refused]}}), "last try: too few"),
+        ] {
+            let why = why(&serde_json::from_value(pod).unwrap(), &mut snapshot());
+            assert!(why.message.contains(said) && why.to_string().contains(said), "{why}");
+        }
+    }
+
+    #[test]
     fn a_placed_pod_is_compared() {
         let mut snapshot = snapshot();
-        let ask = snapshot.ask(&pod("100m"));
+        let mut pod = pod("100m");
+        let ask = snapshot.ask(&pod);
         snapshot.place(&ask, "node-2");
-        let text = why(&ask, &mut snapshot).to_string();
+        assert!(why(&pod, &mut snapshot).message.starts_with("It goes to node-2 as soon as"));
+        pod.spec.as_mut().unwrap().node_name = Some("node-2".into());
+        let text = why(&pod, &mut snapshot).to_string();
         assert!(
             text.starts_with("ns/web runs on node-2.\nAs things are, 2 of 3 nodes could run it."),
             "{text}"

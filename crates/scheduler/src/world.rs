@@ -19,6 +19,7 @@ use crate::ask::{self, Ask, GROUP};
 use crate::devices::{Wish, wishes};
 use crate::filters::{Plugin, Plugins};
 use crate::place::{Nowhere, Placement, Verdict, offer, place_judged};
+use crate::preempt::{Preemption, waits_for_victims};
 use crate::profile::Profiles;
 use crate::queue::{Backoff, Group, Queue};
 use crate::seen::Pod;
@@ -94,6 +95,17 @@ fn group(pod: &Pod) -> Option<Group> {
     Some((pod.metadata.namespace.clone().unwrap_or_default(), name.clone()))
 }
 
+/// Whether the pod is one of a group.
+#[must_use]
+pub fn is_member(pod: &Pod) -> bool {
+    pod.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(GROUP))
+}
+
+/// Pods as the queue gives them, a group at a time; the others come alone.
+pub fn groups(pods: &[Arc<Pod>]) -> impl Iterator<Item = &[Arc<Pod>]> {
+    pods.chunk_by(|one, next| is_member(one) && group(one) == group(next))
+}
+
 /// Whether anything that the snapshot holds of a placed pod differs.
 fn seen_otherwise(old: &Pod, new: &Pod) -> bool {
     node_of(old) != node_of(new)
@@ -122,17 +134,12 @@ impl World {
     }
 
     /// A pod is new, other than it was, or gone.
-    pub fn pod_changed(
-        &mut self,
-        key: &Key,
-        old: Option<&Pod>,
-        new: Option<&Arc<Pod>>,
-        now: Duration,
-    ) {
+    pub fn pod_changed(&mut self, key: &Key, old: Option<&Pod>, new: Option<&Arc<Pod>>) {
         match new {
             Some(pod) if self.waits(pod) => {
                 match nominated(pod) {
                     "" => self.snapshot.settle(key),
+                    _ if self.snapshot.placed(key).is_some() => {}
                     node => {
                         let ask = self.snapshot.ask(pod);
                         self.snapshot.nominate(&ask, node);
@@ -140,7 +147,7 @@ impl World {
                 }
                 if old.is_some_and(|old| !["", nominated(pod)].contains(&nominated(old))) {
                     // What was kept for it is for others again.
-                    self.queue.changed(now, LEFT);
+                    self.queue.changed(LEFT);
                 }
                 let devices = wishes(pod);
                 // It waits behind the controller that makes its claims, without a word.
@@ -166,37 +173,29 @@ impl World {
                     let ask = self.snapshot.ask(pod);
                     self.snapshot.settle(&ask.key);
                     self.snapshot.place(&ask, node_of(pod));
-                    self.queue.changed(now, CAME);
+                    self.queue.changed(CAME);
                     // Less may be asked for than before.
                     if old.is_some_and(|old| !node_of(old).is_empty() && old.spec != pod.spec) {
-                        self.queue.changed(now, FIT);
+                        self.queue.changed(FIT);
                     }
                 }
             }
             _ => {
                 self.queue.remove(key);
                 self.snapshot.settle(key);
-                let held = self.snapshot.placed(key).is_some()
-                    || old.is_some_and(|old| !nominated(old).is_empty());
-                self.snapshot.forget(key);
-                if held {
-                    self.queue.changed(now, LEFT);
+                let had_place = self.snapshot.forget(key).is_some();
+                if had_place || old.is_some_and(|old| !nominated(old).is_empty()) {
+                    self.queue.changed(LEFT);
                 }
             }
         }
     }
 
     /// A node is new, other than it was, or gone.
-    pub fn node_changed(
-        &mut self,
-        key: &Key,
-        old: Option<&Node>,
-        new: Option<&Arc<Node>>,
-        now: Duration,
-    ) {
+    pub fn node_changed(&mut self, key: &Key, old: Option<&Node>, new: Option<&Arc<Node>>) {
         let Some(node) = new else {
             self.snapshot.remove_node(&key.name);
-            self.queue.changed(now, CAME);
+            self.queue.changed(CAME);
             return;
         };
         let status = |n: &Node| {
@@ -206,7 +205,7 @@ impl World {
         };
         let Some(old) = old else {
             self.snapshot.put_node(node.clone());
-            self.queue.changed(now, Plugins::ALL);
+            self.queue.changed(Plugins::ALL);
             return;
         };
         let labels = old.metadata.labels != node.metadata.labels;
@@ -217,17 +216,17 @@ impl World {
         }
         for (changed, whom) in [(labels, LABELS), (spec, TAINTS), (status, STATUS)] {
             if changed {
-                self.queue.changed(now, whom);
+                self.queue.changed(whom);
             }
         }
     }
 
     /// A namespace is there or gone; affinity terms may select it by its labels.
-    pub fn namespace_changed(&mut self, key: &Key, new: Option<&Namespace>, now: Duration) {
+    pub fn namespace_changed(&mut self, key: &Key, new: Option<&Namespace>) {
         let labels = new.map(|n| n.metadata.labels.clone().unwrap_or_default());
         let old = self.snapshot.namespaces.remove(&key.name);
         if old != labels {
-            self.queue.changed(now, Plugins::of(&[Plugin::InterPodAffinity]));
+            self.queue.changed(Plugins::of(&[Plugin::InterPodAffinity]));
         }
         if let Some(labels) = labels {
             self.snapshot.namespaces.insert(key.name.clone(), labels);
@@ -266,85 +265,70 @@ impl World {
     }
 
     /// A claim is there, has changed, or is gone.
-    pub fn claim_changed(&mut self, key: &Key, new: Option<&PersistentVolumeClaim>, now: Duration) {
+    pub fn claim_changed(&mut self, key: &Key, new: Option<&PersistentVolumeClaim>) {
         self.snapshot.storage.claim_changed(key, new);
-        self.queue.changed(now, VOLUMES);
+        self.queue.changed(VOLUMES);
     }
 
     /// A volume is there, has changed, or is gone.
-    pub fn volume_changed(&mut self, key: &Key, new: Option<&PersistentVolume>, now: Duration) {
+    pub fn volume_changed(&mut self, key: &Key, new: Option<&PersistentVolume>) {
         self.snapshot.storage.volume_changed(&key.name, new);
-        self.queue.changed(now, VOLUMES);
+        self.queue.changed(VOLUMES);
     }
 
     /// A storage class is there, has changed, or is gone.
-    pub fn class_changed(&mut self, key: &Key, new: Option<&StorageClass>, now: Duration) {
+    pub fn class_changed(&mut self, key: &Key, new: Option<&StorageClass>) {
         self.snapshot.storage.class_changed(&key.name, new);
-        self.queue.changed(now, VOLUMES);
+        self.queue.changed(VOLUMES);
     }
 
     /// A driver is there, has changed, or is gone.
-    pub fn driver_changed(&mut self, key: &Key, new: Option<&CSIDriver>, now: Duration) {
+    pub fn driver_changed(&mut self, key: &Key, new: Option<&CSIDriver>) {
         self.snapshot.storage.driver_changed(&key.name, new);
-        self.queue.changed(now, VOLUMES);
+        self.queue.changed(VOLUMES);
     }
 
     /// A driver has more or less room somewhere.
-    pub fn room_changed(&mut self, key: &Key, new: Option<&CSIStorageCapacity>, now: Duration) {
+    pub fn room_changed(&mut self, key: &Key, new: Option<&CSIStorageCapacity>) {
         self.snapshot.storage.room_changed(key, new);
-        self.queue.changed(now, VOLUMES);
+        self.queue.changed(VOLUMES);
     }
 
     /// The drivers of a node can do more or less than before.
-    pub fn drivers_changed(&mut self, key: &Key, new: Option<&CSINode>, now: Duration) {
+    pub fn drivers_changed(&mut self, key: &Key, new: Option<&CSINode>) {
         self.snapshot.attachments.node_changed(&key.name, new);
-        self.queue.changed(now, LIMITS);
+        self.queue.changed(LIMITS);
     }
 
     /// A volume is attached to a node, or no longer.
-    pub fn attachment_changed(&mut self, key: &Key, new: Option<&VolumeAttachment>, now: Duration) {
+    pub fn attachment_changed(&mut self, key: &Key, new: Option<&VolumeAttachment>) {
         self.snapshot.attachments.attachment_changed(&key.name, new);
         if new.is_none() {
-            self.queue.changed(now, LIMITS);
+            self.queue.changed(LIMITS);
         }
     }
 
     /// A claim of devices is there, has changed, or is gone.
-    pub fn device_claim_changed(
-        &mut self,
-        key: &Key,
-        new: Option<&Arc<ResourceClaim>>,
-        now: Duration,
-    ) {
+    pub fn device_claim_changed(&mut self, key: &Key, new: Option<&Arc<ResourceClaim>>) {
         self.snapshot.devices.claim_changed(key, new);
-        self.queue.changed(now, DEVICES);
+        self.queue.changed(DEVICES);
     }
 
     /// A class of devices is there, has changed, or is gone.
-    pub fn device_class_changed(
-        &mut self,
-        key: &Key,
-        new: Option<&Arc<DeviceClass>>,
-        now: Duration,
-    ) {
+    pub fn device_class_changed(&mut self, key: &Key, new: Option<&Arc<DeviceClass>>) {
         self.snapshot.devices.class_changed(&key.name, new);
         // It may stand for an extended resource.
-        self.queue.changed(now, DEVICES.and(FIT));
+        self.queue.changed(DEVICES.and(FIT));
     }
 
     /// A slice of devices is there, has changed, or is gone.
-    pub fn device_slice_changed(
-        &mut self,
-        key: &Key,
-        new: Option<&Arc<ResourceSlice>>,
-        now: Duration,
-    ) {
+    pub fn device_slice_changed(&mut self, key: &Key, new: Option<&Arc<ResourceSlice>>) {
         self.snapshot.devices.slice_changed(&key.name, new);
-        self.queue.changed(now, DEVICES);
+        self.queue.changed(DEVICES);
     }
 
     /// A pod does not get the place that was decided for it.
-    pub fn take_back(&mut self, ask: &Ask) {
+    fn take_back(&mut self, ask: &Ask) {
         self.snapshot.forget(&ask.key);
         self.snapshot.devices.give_back(ask);
     }
@@ -354,15 +338,18 @@ impl World {
         if self.queue.contains(&ask.key) || self.snapshot.placed(&ask.key).is_none() {
             self.take_back(ask);
             self.queue.fail(&ask.key, now);
-            self.queue.changed(now, LEFT);
+            self.queue.changed(LEFT);
         }
     }
 
-    /// A pod has its devices and waits, with a place kept at `node`, until they are ready for it.
-    pub fn hold(&mut self, ask: &Ask, node: &str, now: Duration) {
-        self.snapshot.forget(&ask.key);
-        self.snapshot.nominate(ask, node);
-        self.queue.refuse(&ask.key, now, Plugins::of(&[Plugin::DynamicResources]));
+    /// Takes its place from a pod that waits there for volumes or devices; false if it is no such pod.
+    pub fn release(&mut self, pod: &Pod, now: Duration) -> bool {
+        let ask = self.snapshot.ask(pod);
+        let is_held = self.queue.is_idle(&ask.key);
+        if is_held {
+            self.not_bound(&ask, now);
+        }
+        is_held
     }
 
     /// What is to be written before this pod can be bound to the node it was placed on.
@@ -375,18 +362,10 @@ impl World {
     /// Decides for these pods; what is placed counts from now on, and for the next of them.
     pub fn decide(&mut self, pods: Vec<Arc<Pod>>) -> Vec<Decided> {
         let mut decided = Vec::with_capacity(pods.len());
-        let mut groups: Vec<(Group, Vec<Arc<Pod>>)> = Vec::new();
-        for pod in pods {
-            match group(&pod) {
-                None => decided.push(self.decide_one(pod, None)),
-                Some(group) => match groups.iter_mut().find(|(known, _)| *known == group) {
-                    Some((_, members)) => members.push(pod),
-                    None => groups.push((group, vec![pod])),
-                },
-            }
-        }
-        for (group, members) in groups {
-            decided.extend(self.decide_group(&group, members));
+        for together in groups(&pods) {
+            let first = decided.len();
+            decided.extend(together.iter().map(|pod| self.decide_one(pod.clone(), None)));
+            self.all_or_none(&mut decided[first..]);
         }
         decided
     }
@@ -394,14 +373,24 @@ impl World {
     /// The nodes that extenders are to be asked about.
     pub fn offer(&mut self, pod: &Pod) -> Vec<String> {
         let ask = self.snapshot.ask(pod);
-        offer(&ask, &self.snapshot, self.next)
+        self.snapshot.without(&ask, |snapshot, _| offer(&ask, snapshot, self.next))
     }
 
     /// Decides for one pod, with what extenders said if they were asked.
     pub fn decide_one(&mut self, pod: Arc<Pod>, verdict: Option<&Verdict>) -> Decided {
-        let ask = self.snapshot.ask(&pod);
+        let mut ask = self.snapshot.ask(&pod);
+        let held = self.snapshot.forget(&ask.key);
+        if let Some(held) = &held {
+            ask.held = true;
+            if !self.snapshot.storage.was_refused(&ask) {
+                ask.nominated.clone_from(&held.node);
+            }
+        }
         let (mut placement, next) = place_judged(&ask, &self.snapshot, self.next, verdict);
         self.next = next;
+        if held.is_some_and(|held| !matches!(&placement, Placement::Node(n) if *n == held.node)) {
+            self.queue.changed(LEFT);
+        }
         match &mut placement {
             Placement::Node(node) => {
                 self.snapshot.settle(&ask.key);
@@ -422,31 +411,42 @@ impl World {
         (ask, pod, placement)
     }
 
-    /// A group finds places for as many as it needs, or for none.
-    fn decide_group(&mut self, group: &Group, pods: Vec<Arc<Pod>>) -> Vec<Decided> {
+    /// Takes back what was decided for the pods of one group if too few have places. They preempt only if that gives them enough.
+    pub fn all_or_none(&mut self, decided: &mut [Decided]) {
+        let Some((namespace, name)) = decided.first().and_then(|(_, pod, _)| group(pod)) else {
+            return;
+        };
         let member = |shape: &ask::Shape| {
-            shape.namespace == group.0 && shape.labels.get(GROUP) == Some(&group.1)
+            shape.namespace == namespace && shape.labels.get(GROUP) == Some(&name) && !shape.leaving
         };
         let classes = self.snapshot.classes().filter(|class| member(&class.shape));
-        let there: usize = classes.flat_map(|c| c.on.values()).map(|n| *n as usize).sum();
-        let pods_there = there + pods.len();
-        let mut decided: Vec<Decided> =
-            pods.into_iter().map(|pod| self.decide_one(pod, None)).collect();
-        let least =
-            decided.iter().filter_map(|(ask, _, _)| ask.group.as_ref()).map(|(_, n)| *n).max();
-        let least = least.unwrap_or(1);
-        let placed = |d: &&Decided| matches!(d.2, Placement::Node(_));
-        let found = there + decided.iter().filter(placed).count();
-        if found >= least {
-            return decided;
-        }
-        let name = &group.1;
-        for (ask, _, placement) in &mut decided {
+        let found: usize = classes.flat_map(|c| c.on.values()).map(|n| *n as usize).sum();
+        let least = decided.iter().filter_map(|(ask, ..)| Some(ask.group.as_ref()?.1)).max();
+        let Some(least) = least.filter(|least| found < *least) else { return };
+        let makes_room = |(ask, _, placement): &Decided| match placement {
+            Placement::Node(_) => None,
+            Placement::Nowhere(nowhere) => {
+                Some(!nowhere.preemptions.is_empty() || waits_for_victims(ask, &self.snapshot))
+            }
+        };
+        let refused: Vec<bool> = decided.iter().filter_map(makes_room).collect();
+        let has_hope = found + refused.iter().filter(|makes_room| **makes_room).count() >= least;
+        let pods = found + refused.len();
+        for (ask, _, placement) in decided {
+            // A place that one has is kept while the others' victims go, as if it had victims of its own.
+            let kept = match placement {
+                Placement::Node(node) if has_hope => node.clone(),
+                _ => String::new(),
+            };
             let (mut by, message) = match placement {
+                Placement::Nowhere(nowhere) if has_hope => {
+                    nowhere.by.insert(Plugin::Group);
+                    continue;
+                }
                 Placement::Nowhere(nowhere) => (nowhere.by, nowhere.message.clone()),
-                Placement::Node(_) if pods_there < least => (
+                Placement::Node(_) if pods < least => (
                     Plugins::default(),
-                    format!("pod group {name:?} needs {least} pods and has {pods_there}."),
+                    format!("pod group {name:?} needs {least} pods and has {pods}."),
                 ),
                 Placement::Node(_) => (
                     Plugins::ALL,
@@ -454,35 +454,33 @@ impl World {
                 ),
             };
             by.insert(Plugin::Group);
-            self.snapshot.forget(&ask.key);
-            self.snapshot.devices.give_back(ask);
-            self.snapshot.settle(&ask.key);
-            let nowhere = Nowhere { message, by, preemptions: Vec::new(), release: None };
+            self.take_back(ask);
+            // It may have been deleted while extenders were asked.
+            if self.queue.contains(&ask.key) {
+                self.snapshot.nominate(ask, &kept);
+            }
+            let kept = Preemption { node: kept, victims: Vec::new(), violations: 0 };
+            let preemptions = Vec::from_iter(Some(kept).filter(|kept| !kept.node.is_empty()));
+            let nowhere = Nowhere { message, by, preemptions, release: None };
             *placement = Placement::Nowhere(nowhere);
         }
-        decided
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     fn world(nodes: usize) -> World {
         let mut world = World::new(Profiles::default(), Backoff::default());
         for i in 0..nodes {
             let node: Node = serde_json::from_value(json!({
-                "metadata": {"name": format!("n{i}")},
+                "metadata": {"name": format!("n{i}"), "labels": {ask::HOSTNAME: format!("n{i}")}},
                 "status": {"allocatable": {"cpu": "1", "memory": "1Gi", "pods": "10"}}
             }))
             .unwrap();
-            world.node_changed(
-                &Key::of(&node.metadata),
-                None,
-                Some(&Arc::new(node)),
-                Duration::ZERO,
-            );
+            world.node_changed(&Key::of(&node.metadata), None, Some(&Arc::new(node)));
         }
         world
     }
@@ -506,6 +504,68 @@ mod tests {
         assert_eq!(placed(&two.decide(pods())), 0);
         assert_eq!(two.snapshot.nodes().map(|(_, n)| n.pods.len()).sum::<usize>(), 0);
         assert_eq!(placed(&world(3).decide(pods())), 3);
+    }
+
+    fn pod(name: &str, priority: i32, labels: Value, mut spec: Value) -> Arc<Pod> {
+        (spec["priority"], spec["containers"]) = (priority.into(), json!([{"name": "c"}]));
+        let pod =
+            json!({"metadata": {"name": name, "namespace": "ns", "labels": labels}, "spec": spec});
+        Arc::new(serde_json::from_value(pod).unwrap())
+    }
+
+    fn shy(name: &str, priority: i32) -> Arc<Pod> {
+        let term = json!({"topologyKey": ask::HOSTNAME, "labelSelector": {}});
+        let anti = json!({"requiredDuringSchedulingIgnoredDuringExecution": [term]});
+        pod(name, priority, json!({}), json!({"affinity": {"podAntiAffinity": anti}}))
+    }
+
+    #[test]
+    fn a_pod_that_waits_for_its_volume_keeps_others_away_but_not_itself() {
+        let mut world = world(1);
+        world.decide_one(shy("a", 0), None);
+        assert_eq!(placed(&world.decide(vec![shy("b", 0)])), 0);
+        assert_eq!(world.offer(&shy("a", 0)), ["n0"]);
+        assert_eq!(placed(&world.decide(vec![shy("b", 0)])), 0);
+        assert_eq!(placed(&world.decide(vec![shy("a", 0)])), 1);
+    }
+
+    #[test]
+    fn the_successor_of_a_victim_does_not_take_its_place() {
+        let mut world = world(1);
+        let low = |name| pod(name, 0, json!({}), json!({}));
+        assert_eq!(placed(&world.decide(vec![low("victim"), shy("high", 1)])), 1);
+        world.snapshot.forget(&Key::new("ns", "victim"));
+        assert_eq!(placed(&world.decide(vec![low("successor")])), 0);
+        assert_eq!(placed(&world.decide(vec![shy("high", 1)])), 1);
+    }
+
+    #[test]
+    fn a_group_preempts_only_if_that_gives_it_enough() {
+        for (nodes, victims) in [(1, 0), (2, 2)] {
+            let mut world = world(nodes);
+            let with = |pod: Arc<Pod>, priority| {
+                let mut pod = Arc::unwrap_or_clone(pod);
+                pod.spec.as_mut().unwrap().priority = Some(priority);
+                pod.metadata.labels.take_if(|_| priority == 0);
+                Arc::new(pod)
+            };
+            world.decide(vec![with(member("x", ""), 0), with(member("y", ""), 0)]);
+            let decided = world.decide(vec![with(member("a", "2"), 1), with(member("b", "2"), 1)]);
+            let going = decided.iter().filter_map(|(.., placement)| match placement {
+                Placement::Nowhere(nowhere) => Some(&nowhere.preemptions.first()?.victims[0].key),
+                Placement::Node(_) => panic!("placed"),
+            });
+            assert_eq!(going.collect::<BTreeSet<_>>().len(), victims);
+        }
+    }
+
+    #[test]
+    fn a_group_has_its_turn_before_less_important_pods() {
+        let mut world = world(1);
+        let mut single = Arc::unwrap_or_clone(member("single", ""));
+        single.metadata.labels = None;
+        let decided = world.decide(vec![member("a", "1"), Arc::new(single)]);
+        assert_eq!((decided[0].0.key.name.as_str(), placed(&decided[..1])), ("a", 1));
     }
 
     #[test]
@@ -544,7 +604,7 @@ mod tests {
             for (i, (priority, gated)) in pods.iter().enumerate() {
                 let gates = if *gated { json!([{"name": "g"}]) } else { json!([]) };
                 let pod: Pod = serde_json::from_value(json!({"spec": {"priority": priority, "schedulingGates": gates}})).unwrap();
-                world.pod_changed(&Key::new("ns", i.to_string()), None, Some(&Arc::new(pod)), Duration::ZERO);
+                world.pod_changed(&Key::new("ns", i.to_string()), None, Some(&Arc::new(pod)));
             }
             let taken = world.queue.take(Duration::from_secs(1), pods.len());
             let taken: Vec<_> = taken.iter().rev().map(|key| pods[key.name.parse::<usize>().unwrap()]).collect();

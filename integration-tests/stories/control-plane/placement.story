@@ -112,3 +112,12 @@ POST pods {metadata: {name: b}, spec: {containers: [{name: c, image: i, resource
 soon GET pods/b -> 200 {status: "~cannot allocate all claims"}
 PATCH pods/a/status {status: {phase: Succeeded}}
 soon GET resourceclaims -> 200 {items: [{status: {reservedFor: [{name: b}]}}, "..."]}
+
+## Pods that wait for their volumes keep apart
+POST storageclasses {metadata: {name: $ns}, provisioner: a.io/slow, $waits}
+POST persistentvolumeclaims {metadata: {name: d}, spec: {$gig, storageClassName: $ns}}
+POST persistentvolumeclaims {metadata: {name: e}, spec: {$gig, storageClassName: $ns}}
+POST pods {metadata: {name: a}, spec: {$uses, $shuns}}
+soon GET persistentvolumeclaims/d -> 200 {metadata: {annotations: {$selected: "=>first"}}}
+POST pods {metadata: {name: b}, spec: {$c, volumes: [{name: d, persistentVolumeClaim: {claimName: e}}], $shuns}}
+soon GET persistentvolumeclaims/e -> 200 {metadata: {annotations: {$selected: ["=>second", "!~$first", "..."]}}}

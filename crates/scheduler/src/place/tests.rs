@@ -558,7 +558,7 @@ proptest! {
 
     #[test]
     fn a_pod_goes_where_its_features_are_declared(declared: bool, needed: bool, init: bool) {
-        let feature = if declared { client::fit::RESTARTS_ALL } else { "Other" };
+        let feature = if declared { api::features::RESTARTS_ALL } else { "Other" };
         let mut snapshot = snapshot(&[("a", json!({"status": {"declaredFeatures": [feature]}}))]);
         let action = if needed { "RestartAllContainers" } else { "Restart" };
         let list = if init { "initContainers" } else { "containers" };
