@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, ensure};
 use client::Patch;
-use integration_tests::{Cluster, Seen, machine, name, program, ready, uid};
+use integration_tests::{Cluster, Seen, machine, name, ready, uid};
 use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet, StatefulSet};
 use k8s_openapi::api::core::v1::{Node, Pod, ReplicationController, Service};
 use k8s_openapi::api::scheduling::v1::PriorityClass;
@@ -142,12 +142,7 @@ async fn room() -> anyhow::Result<()> {
     seen.create::<Pod>(pod("low", Value::Null)).await?;
     seen.ready_pods("low", 1).await?;
     seen.create::<Pod>(pod("waits", Value::Null)).await?;
-    let why = |pod: &str| -> anyhow::Result<String> {
-        let mut command = std::process::Command::new(program("ironclad")?);
-        let output = command.arg("why").arg("--data-dir").arg(cluster.dir()).arg(pod).output()?;
-        ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        Ok(String::from_utf8(output.stdout)?)
-    };
+    let why = |pod: &str| cluster.says(&["why", pod]);
     let text = why("pod/waits")?;
     ensure!(text.contains("none of 1 node can run it"), "{text}");
     ensure!(text.contains("not enough cpu left"), "{text}");

@@ -114,3 +114,18 @@ pub fn prune(
     let extra = old.len().saturating_sub(limit);
     plan.each(old.into_iter().take(extra), |revision| Action::delete(&**revision))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Upstream's tools and tests compare these bytes with their own, whose keys are sorted.
+    #[test]
+    fn a_revision_holds_its_template_as_go_writes_it() {
+        let template = json!({"spec": {"containers": [{"name": "c", "image": "i"}]}});
+        assert_eq!(
+            data(&serde_json::from_value(template).unwrap()).to_string(),
+            r#"{"spec":{"template":{"$patch":"replace","spec":{"containers":[{"image":"i","name":"c"}]}}}}"#
+        );
+    }
+}

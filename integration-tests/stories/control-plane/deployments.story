@@ -88,3 +88,11 @@ GET pods -> 200 {items: [{metadata: {name: $p}}]}
 let l aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa
 POST deployments {metadata: {name: $l$l$l$l$l}, spec: {$x}}
 soon GET pods -> 200 {items: [{}]}
+
+## An update whose first pod is refused misses its deadline
+POST deployments {metadata: {name: x}, spec: {progressDeadlineSeconds: 2, $x}}
+soon GET pods -> 200 {items: [$p]}
+PATCH pods/$p/status $running
+soon GET deployments/x -> 200 {status: {conditions: [{reason: NewReplicaSetAvailable}, "..."]}}
+PATCH deployments/x {spec: {template: {spec: {serviceAccountName: none}}}}
+soon GET deployments/x -> 200 {status: {conditions: [{reason: ProgressDeadlineExceeded}, "..."]}}

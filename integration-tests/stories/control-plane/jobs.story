@@ -93,3 +93,17 @@ soon $pending -> 200 {items: [$p]}
 PATCH pods/$p {metadata: {ownerReferences: null}}
 soon GET pods/$p -> 200 {metadata: {ownerReferences: [{}]}}
 still GET pods/$p -> 200 {metadata: {finalizers: [batch.kubernetes.io/job-tracking]}}
+
+## An index that waits for its next try does not keep a Job from succeeding
+$job, $two, backoffLimitPerIndex: 5, successPolicy: {rules: [{succeededCount: 1}]}}}
+soon $pending -> 200 {items: [$p, $q]}
+PATCH pods/$p/status {status: {phase: Failed}}
+PATCH pods/$q/status $succeeded
+soon GET jobs/x -> 200 {status: {conditions: [{type: Complete}, "..."]}}
+
+## Nor its namespace from going
+# Kubernetes 1.34 does not get there in the time of a story.
+$job, $two, backoffLimitPerIndex: 5}}
+soon $pending -> 200 {items: [$p, $q]}
+DELETE namespaces/$ns
+soon GET namespaces/$ns -> 404

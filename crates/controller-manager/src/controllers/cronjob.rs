@@ -182,10 +182,6 @@ fn turn(
         Ok(schedule) => schedule,
         Err((reason, message)) => return Turn::Say("Warning", reason, message, None),
     };
-    let next = schedule.next(now).map(|next| {
-        Duration::try_from(next.duration_since(now)).unwrap_or_default()
-            + Duration::from_millis(100)
-    });
     let created = cron.metadata.creation_timestamp.as_ref().map_or(now, |t| t.0);
     let deadline = spec.starting_deadline_seconds;
     let earliest = last.unwrap_or(created);
@@ -194,6 +190,11 @@ fn turn(
         None => earliest,
     };
     let due = schedule.due(earliest, now);
+    // `@every` counts from the last start, not from this look.
+    let next = schedule.next(due.last.unwrap_or(earliest)).map(|next| {
+        Duration::try_from(next.duration_since(now)).unwrap_or_default()
+            + Duration::from_millis(100)
+    });
     let Some(at) = due.last else { return Turn::Nothing(next) };
     let job = job_of(cron, spec, at, &schedule);
     if jobs.iter().any(|known| known.metadata.name == job.metadata.name) {

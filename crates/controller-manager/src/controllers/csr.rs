@@ -177,7 +177,7 @@ pub async fn approve(client: Client, cache: Cache, ctx: Context, leading: Cancel
         };
         match done {
             Ok(true) => queue.forget(&key),
-            // Its node may only now be registering itself.
+            // Its node may only now be registering itself, or be given the right.
             Ok(false) => queue.retry(&key),
             Err(error) => {
                 tracing::info!(%key, %error, "could not approve, trying again");
@@ -294,7 +294,7 @@ async fn approve_one(
     let answer: Value =
         serde_json::from_slice(&answer.json).map_err(|error| Error::Codec(error.to_string()))?;
     if answer["status"]["allowed"] != true {
-        return Ok(true);
+        return Ok(false);
     }
     let change = approval(request, asked, now);
     let name = request.metadata.name.as_deref().unwrap_or_default();

@@ -177,11 +177,7 @@ impl Controller for DaemonSets {
         if rolled != Some("OnDelete") {
             turn.roll(&mut create, &mut delete);
         }
-        plan = plan.each(create.into_iter().take(BURST_PODS), |node| {
-            Action::create(&turn.pod(node))
-                .announce(set, "SuccessfulCreate", "Created pod: {}")
-                .or_warn("FailedCreate", "Error creating: {}")
-        });
+        // First, since a quota may refuse new pods until these are gone.
         for pod in delete.into_iter().take(BURST_PODS) {
             let node = node_of(pod).unwrap_or_default();
             let name = pod.metadata.name.as_deref().unwrap_or_default();
@@ -201,6 +197,11 @@ impl Controller for DaemonSets {
             plan =
                 plan.push(Action::delete(pod).announce(set, "SuccessfulDelete", "Deleted pod: {}"));
         }
+        plan = plan.each(create.into_iter().take(BURST_PODS), |node| {
+            Action::create(&turn.pod(node))
+                .announce(set, "SuccessfulCreate", "Created pod: {}")
+                .or_warn("FailedCreate", "Error creating: {}")
+        });
         if let Some(wait) = wait {
             plan = plan.requeue_after(Duration::from_secs(wait.unsigned_abs()));
         }
@@ -390,8 +391,9 @@ impl<'a> Turn<'a> {
             let pods = self.by_node.get(name).map(Vec::as_slice).unwrap_or_default();
             let of = |new: bool| {
                 pods.iter().copied().rev().find(|p| {
+                    // A new one that has failed counts until it is deleted, or others would be made as fast as they fail.
                     !Self::leaving(p)
-                        && !matches!(phase(p), "Failed" | "Succeeded")
+                        && (new || !matches!(phase(p), "Failed" | "Succeeded"))
                         && (hash_of(p) == self.hash) == new
                 })
             };

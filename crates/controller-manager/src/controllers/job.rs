@@ -13,7 +13,7 @@ use client::transport::Delete;
 use client::{Action, Cache, Controller, Key, Plan, Wake};
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{Job, JobSpec, JobStatus};
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Namespace, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use serde_json::{Value, json};
 
@@ -46,6 +46,8 @@ pub struct Seen {
     own: Vec<Arc<Pod>>,
     /// Selected, and controlled by nobody.
     orphans: Vec<Arc<Pod>>,
+    /// Whether its namespace goes: that waits for the pods first, and lets none be made.
+    is_doomed: bool,
 }
 
 /// The controller.
@@ -79,6 +81,10 @@ impl Controller for Jobs {
     const WAKES: &'static [Wake] = &[
         Wake::own("Job"),
         Wake::owner_of("Pod"),
+        Wake::keys("Namespace", |cache, changed| {
+            let jobs = cache.find::<Job>("namespace", &changed.key.name);
+            jobs.iter().map(|job| Key::of(&job.metadata)).collect()
+        }),
         Wake::keys("Pod", |cache, changed| {
             adopters::<Job, Pod>(cache, changed, |set, pod| picks(selector(set), pod))
         }),
@@ -87,7 +93,9 @@ impl Controller for Jobs {
     fn observe(cache: &Cache, key: &Key) -> Option<Seen> {
         let job = cache.at::<Job>(key)?;
         let own = cache.find::<Pod>("owner", job.metadata.uid.as_deref().unwrap_or_default());
-        Some(Seen { own, orphans: orphans(cache, &key.namespace, selector(&job)), job })
+        let namespace = cache.get::<Namespace>("", &key.namespace);
+        let is_doomed = namespace.is_some_and(|it| it.metadata.deletion_timestamp.is_some());
+        Some(Seen { own, orphans: orphans(cache, &key.namespace, selector(&job)), job, is_doomed })
     }
 
     fn reconcile(seen: &Seen, now: Timestamp) -> Plan {
@@ -97,7 +105,7 @@ impl Controller for Jobs {
             // Its time after the end is ours all the same.
             return expire(Plan::new(), job, spec, now);
         }
-        if job.metadata.deletion_timestamp.is_some() || is_finished(job) {
+        if seen.is_doomed || job.metadata.deletion_timestamp.is_some() || is_finished(job) {
             let tracked = seen.own.iter().filter(|pod| tracked(pod));
             let plan = Plan::new().each(tracked, |pod| untrack(pod));
             return expire(plan, job, spec, now);
@@ -258,7 +266,7 @@ impl<'a> Turn<'a> {
                 counts.release.push(pod.clone());
                 continue;
             }
-            self.count_pod(pod, dying, &mut counts);
+            self.count_pod(pod, dying || met, &mut counts);
         }
         if self.indexed() {
             counts.succeeded = i32::try_from(counts.completed.len()).unwrap_or(i32::MAX);
@@ -270,7 +278,9 @@ impl<'a> Turn<'a> {
         let uid = pod.metadata.uid.clone().unwrap_or_default();
         let index = indexes::of(pod).filter(|index| *index < self.completions());
         if phase(pod) == "Succeeded" {
-            if self.indexed() {
+            if counts.uncounted_failed.contains(&uid) {
+                // It has counted as failed since its deletion began.
+            } else if self.indexed() {
                 counts.completed.extend(index);
             } else if !counts.uncounted_succeeded.contains(&uid) {
                 if counts.uncounted_succeeded.len() >= UNCOUNTED_MAX {
@@ -588,7 +598,7 @@ impl<'a> Turn<'a> {
             }
         }
         let began = match &self.status.start_time {
-            _ if self.suspended() => Value::Null,
+            _ if self.suspended() && end.is_none() => Value::Null,
             Some(time) => json!(time),
             None => json!(self.now.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()),
         };

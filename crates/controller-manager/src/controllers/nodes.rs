@@ -318,8 +318,10 @@ pub(super) fn is_out_of_service(node: &Node) -> bool {
 /// Every condition of a node that says nothing any more.
 fn unknown(node: &Node, now: Timestamp) -> Value {
     let at = now.strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
-    let mut list: Vec<Value> = Vec::new();
-    for kind in ["MemoryPressure", "DiskPressure", "PIDPressure", "Ready"] {
+    let kinds = ["MemoryPressure", "DiskPressure", "PIDPressure", "Ready"];
+    let of_others = conditions(node).iter().filter(|c| !kinds.contains(&c.type_.as_str()));
+    let mut list: Vec<Value> = of_others.map(|condition| json!(condition)).collect();
+    for kind in kinds {
         let old = conditions(node).iter().find(|c| c.type_ == kind);
         let beat = old.and_then(|c| c.last_heartbeat_time.as_ref()).map(|t| json!(t));
         let (reason, message) = match old {

@@ -16,8 +16,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::{Value, json};
 
 use crate::pods::{
-    adopters, available_in, claim, inherited, is_controlled, is_ended, is_ready, orphans, picks,
-    share,
+    adopters, available_in, claim, inherited, is_controlled, is_ended, is_ready, picks, share,
 };
 use crate::revisions::{self, HASH, Newest, hash_of};
 
@@ -75,8 +74,13 @@ impl Controller for StatefulSets {
         let own: BTreeSet<_> = revisions.iter().map(|r| r.metadata.uid.clone()).collect();
         let others = cache.find::<ControllerRevision>("namespace", &key.namespace);
         let others = others.iter().filter(|r| !own.contains(&r.metadata.uid));
-        let mut orphans = orphans(cache, &key.namespace, selector(&set));
-        orphans.retain(|pod| ordinal(&set, pod).is_some());
+        // Also those that have ended: they have names that are needed.
+        let mut orphans = cache.find::<Pod>("orphans", &key.namespace);
+        orphans.retain(|pod| {
+            pod.metadata.deletion_timestamp.is_none()
+                && picks(selector(&set), &**pod)
+                && ordinal(&set, pod).is_some()
+        });
         let templates: Vec<String> =
             templates(&set).map(|(name, _)| format!("{name}-{}-", key.name)).collect();
         let mut claims = Vec::new();

@@ -369,11 +369,10 @@ fn sample(metrics: &Tree, resource: &str, container: Option<&str>) -> Option<Sam
             milli = Some(milli.unwrap_or(0) + used.milli_value());
         }
     }
-    let window = metrics.str_at(&["window"])?.strip_suffix('s')?.parse::<f64>().ok()?;
     Some(Sample {
         milli: milli?,
         at: metrics.str_at(&["timestamp"])?.parse().ok()?,
-        window: SignedDuration::try_from_secs_f64(window).ok()?,
+        window: metrics.str_at(&["window"])?.parse().ok()?,
     })
 }
 

@@ -168,6 +168,18 @@ fn a_surge_keeps_the_old_pod_until_the_new_one_is_there() {
 }
 
 #[test]
+fn a_surge_does_not_replace_a_failed_pod_at_once() {
+    let mut cluster = Cluster::new(&["a"], json!({"maxSurge": 1, "maxUnavailable": 0}));
+    cluster.step();
+    cluster.image("b");
+    cluster.step();
+    let new = Arc::make_mut(cluster.pods.last_mut().unwrap());
+    new.status = serde_json::from_value(json!({"phase": "Failed"})).unwrap();
+    new.metadata.creation_timestamp = None;
+    assert_eq!(cluster.step(), (1, 1));
+}
+
+#[test]
 fn on_delete_waits_for_somebody_to_delete() {
     let mut cluster = Cluster::new(&["a"], json!({}));
     let strategy = cluster.set.spec.as_mut().unwrap().update_strategy.as_mut().unwrap();

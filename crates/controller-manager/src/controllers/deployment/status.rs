@@ -233,13 +233,14 @@ fn progressing(
         conditions.set(PROGRESSING, "True", there, message);
         return None;
     }
-    if progressed(seen, counts) {
+    // A rollout may begin with no progress at all, such as when its first pod is refused.
+    if progressed(seen, counts) || conditions.reason(PROGRESSING) == there {
         let message = format!("{kind} {name:?} is progressing.");
         conditions.renew(PROGRESSING, "True", "ReplicaSetUpdated", message);
         return Some(i64::from(deadline_s) + 1);
     }
     let last = conditions.get(PROGRESSING)?;
-    if [there, exceeded].contains(&last.reason.as_deref().unwrap_or_default()) {
+    if last.reason.as_deref() == Some(exceeded) {
         return None;
     }
     let since = last.last_update_time.as_ref().map_or(conditions.now, |t| t.0);

@@ -33,8 +33,12 @@ fn cluster(more: Value) -> Cluster {
 
 impl Cluster {
     fn plan(&self) -> Plan {
-        let seen =
-            Seen { job: Arc::new(self.job.clone()), own: self.pods.clone(), orphans: Vec::new() };
+        let seen = Seen {
+            job: Arc::new(self.job.clone()),
+            own: self.pods.clone(),
+            orphans: Vec::new(),
+            is_doomed: false,
+        };
         Jobs::reconcile(&seen, Timestamp::from_second(self.now).unwrap())
     }
 

@@ -103,7 +103,7 @@ async fn metrics_of_pods_objects_and_others_are_weighed() {
 
 #[test]
 fn metrics_are_read_of_one_container_or_of_all() {
-    let json = br#"{"timestamp":"2026-01-01T00:00:00Z","window":"10.5s","containers":[
+    let json = br#"{"timestamp":"2026-01-01T00:00:00Z","window":"0m10.5s","containers":[
         {"name":"a","usage":{"cpu":"1500000n","memory":"10Ki"}},{"name":"b","usage":{"cpu":"2m","memory":"5Ki"}}]}"#;
     let metrics = api::codec::json::parse(json).unwrap();
     assert_eq!(sample(&metrics, "cpu", None).unwrap().milli, 2 + 2);
