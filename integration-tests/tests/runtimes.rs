@@ -53,7 +53,7 @@ async fn pulls() -> anyhow::Result<()> {
     )?;
     std::fs::write(
         cluster.dir().join("node-agent.toml"),
-        format!("registries_dir = \"{}\"", dir.display()),
+        format!("registries_dir = {dir:?}\nimage_minimum_gc_age_s = 0\nimage_maximum_gc_age_s = 1"),
     )?;
     cluster.up()?;
     let seen = cluster.seen().await?;
@@ -68,7 +68,7 @@ async fn pulls() -> anyhow::Result<()> {
     for (name, secrets, policy, reason) in [
         ("owner", json!([{"name": "wrong"}, {"name": "secret"}]), "IfNotPresent", "Completed"),
         ("friend", json!([{"name": "secret"}]), "Never", "Completed"),
-        ("guesser", json!([{"name": "wrong"}]), "IfNotPresent", "ImagePull"),
+        ("guesser", json!([{"name": "wrong"}]), "IfNotPresent", "ImagePullBackOff"),
         ("stranger", json!([]), "Never", "ErrImageNeverPull"),
     ] {
         let mut pod = pod(name, json!({"restartPolicy": "Never", "imagePullSecrets": secrets}));
@@ -76,6 +76,15 @@ async fn pulls() -> anyhow::Result<()> {
         seen.create::<Pod>(pod).await?;
         until(&seen, name, |c| c["state"].to_string().contains(reason)).await?;
     }
+    // An image goes when no pod has used it for long; one that could not be pulled again stays.
+    ensure!(cluster.says(&["image", "ls"])?.contains("images.example/web"), "it is gone too soon");
+    cluster.says(&["delete", "pod", "owner", "friend", "guesser", "stranger"])?;
+    soon("the image is removed", async || {
+        let images = cluster.says(&["image", "ls"])?;
+        ensure!(!images.contains("images.example") && images.contains("ironclad/demo"), "{images}");
+        Ok(())
+    })
+    .await?;
     cluster.check_log(&[])
 }
 

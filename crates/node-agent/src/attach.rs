@@ -6,6 +6,7 @@
 
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
+use futures::stream::{SplitSink, SplitStream};
 use futures::{SinkExt, StreamExt, TryStreamExt as _};
 use k8s_openapi::api::core::v1::Container;
 use tokio::net::TcpStream;
@@ -34,12 +35,26 @@ const ERROR: u8 = 3;
 const RESIZE: u8 = 4;
 
 type Socket = WebSocketStream<TcpStream>;
+type Sink = SplitSink<Socket, Message>;
 
 /// The streams of a running container.
 #[derive(Debug)]
 pub(crate) struct Attached {
-    output: Socket,
-    input: Option<Socket>,
+    from: Outputs,
+    to: Inputs,
+}
+
+#[derive(Debug)]
+struct Outputs {
+    output: SplitStream<Socket>,
+    is_command: bool,
+}
+
+#[derive(Debug)]
+struct Inputs {
+    /// The other half of the output's session.
+    output: Sink,
+    input: Option<Sink>,
     /// Whether the end of the input is the container's as well. Otherwise it is the session's.
     ends_input: bool,
     /// For a command, whose one session has all streams: whether it speaks [`V5`].
@@ -61,7 +76,7 @@ impl Attached {
             true => Some(connect(&runtime.attach(id, tty, false).await?).await?.0),
             false => None,
         };
-        Ok(Self { output, input, ends_input: once && !tty, command: None })
+        Ok(Self::new(output, input, once && !tty, None))
     }
 
     /// Runs a command, with a runtime that is not containerd.
@@ -71,11 +86,19 @@ impl Attached {
         start: &pb::exec_input::Start,
     ) -> anyhow::Result<Self> {
         let (output, is_v5) = connect(&runtime.exec(id, start).await?).await?;
-        Ok(Self { output, input: None, ends_input: true, command: Some(is_v5) })
+        Ok(Self::new(output, None, true, Some(is_v5)))
     }
 
+    fn new(output: Socket, input: Option<Socket>, ends_input: bool, command: Option<bool>) -> Self {
+        let ((sink, output), input) = (output.split(), input.map(|input| input.split().0));
+        let from = Outputs { output, is_command: command.is_some() };
+        Self { from, to: Inputs { output: sink, input, ends_input, command } }
+    }
+}
+
+impl Outputs {
     /// The next piece of output; none at the end.
-    pub(crate) async fn next(&mut self) -> anyhow::Result<Option<Output>> {
+    async fn next(&mut self) -> anyhow::Result<Option<Output>> {
         loop {
             let data = match self.output.next().await {
                 None | Some(Ok(Message::Close(_))) => return Ok(None),
@@ -90,15 +113,17 @@ impl Attached {
                 Some(&STDERR) => return Ok(Some(Output::Stderr(data.slice(1..)))),
                 Some(&ERROR) => {
                     return end(&data[1..])
-                        .map(|code| self.command.map(|_| Output::ExitCode(code)));
+                        .map(|code| self.is_command.then_some(Output::ExitCode(code)));
                 }
                 _ => {}
             }
         }
     }
+}
 
+impl Inputs {
     /// Passes input on; false when the session is over with it.
-    pub(crate) async fn pass(&mut self, input: Input) -> anyhow::Result<bool> {
+    async fn pass(&mut self, input: Input) -> anyhow::Result<bool> {
         let (socket, channel, data) = match input {
             Input::Stdin(data) if self.command.is_some() => (Some(&mut self.output), STDIN, data),
             Input::StdinClosed(_) if self.command == Some(true) => {
@@ -111,7 +136,7 @@ impl Attached {
             }
             Input::StdinClosed(_) => {
                 let Some(mut input) = self.input.take() else { return Ok(true) };
-                input.close(None).await.context("end the input")?;
+                input.close().await.context("end the input")?;
                 return Ok(self.ends_input);
             }
             Input::Start(_) => return Ok(true),
@@ -126,37 +151,34 @@ impl Attached {
 
 /// Moves input to a container and its output back, until either says that it is over.
 pub(crate) async fn relay(
-    mut attached: Attached,
+    attached: Attached,
     mut input: Messages<pb::ExecInput>,
     send: &mpsc::Sender<Result<pb::ExecOutput, Status>>,
 ) {
-    let mut open = true;
-    let end = loop {
-        tokio::select! {
-            message = input.try_next(), if open => match message {
-                Ok(Some(message)) => {
-                    let Some(next) = message.input else { continue };
-                    match attached.pass(next).await {
-                        Ok(true) => {}
-                        Ok(false) => break Ok(()),
-                        Err(error) => break Err(error),
-                    }
-                }
-                Ok(None) => open = false,
-                Err(_) => return, // the caller went away
-            },
-            output = attached.next() => match output {
-                Ok(Some(output)) => {
-                    let last = matches!(output, Output::ExitCode(_));
-                    if send.send(Ok(pb::ExecOutput { output: Some(output) })).await.is_err() || last {
-                        return;
-                    }
-                }
-                Ok(None) => break Ok(()),
-                Err(error) => break Err(error),
-            },
+    let Attached { mut from, mut to } = attached;
+    // Side by side: a command may take no more input until its output was taken.
+    let passing = async {
+        // An error says that the caller went away.
+        while let Ok(message) = input.try_next().await {
+            let Some(message) = message else { return std::future::pending().await };
+            if let Some(next) = message.input
+                && !to.pass(next).await?
+            {
+                break;
+            }
         }
+        anyhow::Ok(())
     };
+    let returning = async {
+        while let Some(output) = from.next().await? {
+            let last = matches!(output, Output::ExitCode(_));
+            if send.send(Ok(pb::ExecOutput { output: Some(output) })).await.is_err() || last {
+                break;
+            }
+        }
+        anyhow::Ok(())
+    };
+    let end = tokio::select! { end = passing => end, end = returning => end };
     if let Err(error) = end {
         drop(send.send(Err(Status::internal(format!("{error:#}")))).await);
     }

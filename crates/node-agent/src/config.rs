@@ -98,6 +98,8 @@ pub struct Config {
     pub image_gc_high_threshold_percent: u8,
     /// Percent of the disk in use down to which they are.
     pub image_gc_low_threshold_percent: u8,
+    /// Seconds for which a new image stays, however full the disk is.
+    pub image_minimum_gc_age_s: u32,
     /// Seconds after which an image that no pod uses goes though there is room; 0 for never.
     pub image_maximum_gc_age_s: u32,
     /// How many images are pulled at once.
@@ -171,6 +173,7 @@ impl Default for Config {
             device_plugins_dir: String::new(),
             image_gc_high_threshold_percent: 85,
             image_gc_low_threshold_percent: 80,
+            image_minimum_gc_age_s: 120,
             image_maximum_gc_age_s: 0,
             max_parallel_image_pulls: 4,
             registries_dir: "/etc/containerd/certs.d".into(),
@@ -367,6 +370,7 @@ impl Config {
         Limits {
             high_percent: self.image_gc_high_threshold_percent.into(),
             low_percent: self.image_gc_low_threshold_percent.into(),
+            age_min: SignedDuration::from_secs(self.image_minimum_gc_age_s.into()),
             unused_max: SignedDuration::from_secs(self.image_maximum_gc_age_s.into()),
         }
     }

@@ -17,8 +17,6 @@ use crate::runtime::{Image, Result, Runtime};
 use crate::worker::Shared;
 
 const PERIOD: Duration = Duration::from_secs(300);
-/// An image younger than this may have been fetched for a pod that is about to start.
-const AGE_LEAST: SignedDuration = SignedDuration::from_secs(120);
 
 /// When images go.
 #[derive(Clone, Copy, Debug)]
@@ -27,6 +25,8 @@ pub(crate) struct Limits {
     pub(crate) high_percent: i64,
     /// Percent in use down to which they are.
     pub(crate) low_percent: i64,
+    /// An image younger than this may have been fetched for a pod that is about to start.
+    pub(crate) age_min: SignedDuration,
     /// How long an image may be of no use; zero for as long as it likes.
     pub(crate) unused_max: SignedDuration,
 }
@@ -78,7 +78,7 @@ impl Images {
             let record = records.entry(image.id.clone()).or_insert(is_new);
             if is_among(&image, used) {
                 record.last_used = now;
-            } else if now.duration_since(record.first_seen) >= AGE_LEAST
+            } else if now.duration_since(record.first_seen) >= self.limits.age_min
                 && image.names.iter().any(|name| name.contains('@'))
             {
                 idle.push((record.last_used, image));
@@ -174,7 +174,9 @@ pub(crate) async fn keep(shared: Arc<Shared>) {
             Ok(_) => {}
             Err(error) => tracing::warn!(%error, "images of no use are not looked for"),
         }
-        tokio::time::sleep(daemon::jitter(PERIOD)).await;
+        let unused_max = shared.images.limits.unused_max.unsigned_abs();
+        let period = if unused_max.is_zero() { PERIOD } else { PERIOD.min(unused_max) };
+        tokio::time::sleep(daemon::jitter(period)).await;
     }
 }
 
@@ -192,8 +194,12 @@ pub(crate) fn of_node(name: &str) -> ObjectReference {
 mod tests {
     use super::*;
 
-    const LIMITS: Limits =
-        Limits { high_percent: 85, low_percent: 80, unused_max: SignedDuration::ZERO };
+    const LIMITS: Limits = Limits {
+        high_percent: 85,
+        low_percent: 80,
+        age_min: SignedDuration::from_mins(2),
+        unused_max: SignedDuration::ZERO,
+    };
 
     fn image(id: &str, names: &[&str]) -> Image {
         let names = names.iter().map(|&name| name.to_owned()).collect();

@@ -325,7 +325,7 @@ async fn join(config: &Config, channel: Channel, ctx: &Context) -> anyhow::Resul
         forgotten: Mutex::default(),
         weights: Mutex::default(),
         admitted: Mutex::default(),
-        statics: statics::Statics::new(&config.static_pods_dir, &name),
+        statics: statics::Statics::new(&config.static_pods_dir, &name, ctx.clock.now()),
         images: image_gc::Images::new(config.image_limits()),
         pulls: pulls::Pulls::new(&config.data_dir, config.max_parallel_image_pulls),
         probed: Arc::default(),

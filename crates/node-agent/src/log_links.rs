@@ -5,7 +5,7 @@ use std::{fs, io};
 
 use k8s_openapi::api::core::v1::Pod;
 
-use crate::pod::{name, namespace, spec};
+use crate::pod::{Container, name, namespace, spec};
 
 fn links(logs: &str) -> Option<PathBuf> {
     Some(Path::new(logs))
@@ -32,19 +32,31 @@ pub(crate) fn make(
 
 /// Removes the logs of a pod, and the links to them.
 pub(crate) fn remove(logs: &str, uid: &str) -> io::Result<()> {
-    let inside =
-        |dir: PathBuf| fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
     let end = format!("_{uid}");
     for dir in inside(logs.into()).filter(|dir| dir.to_string_lossy().ends_with(&end)) {
-        let leads_there = |link: &PathBuf| link.read_link().is_ok_and(|to| to.starts_with(&dir));
-        links(logs)
-            .into_iter()
-            .flat_map(inside)
-            .filter(leads_there)
-            .try_for_each(fs::remove_file)?;
+        unlink(logs, &dir)?;
         fs::remove_dir_all(dir)?;
     }
     Ok(())
+}
+
+/// Removes the log of one run, its older parts, and the link to it.
+pub(crate) fn remove_run(logs: &str, run: &Container) -> io::Result<()> {
+    let log = Path::new(&run.log_path);
+    let Some(dir) = log.parent().filter(|dir| dir.starts_with(logs)) else { return Ok(()) };
+    unlink(logs, log)?;
+    let is_part = |file: &PathBuf| file.to_string_lossy().starts_with(&run.log_path);
+    inside(dir.into()).filter(is_part).try_for_each(fs::remove_file)
+}
+
+/// Removes the links to a file, or to what is in a directory.
+fn unlink(logs: &str, target: &Path) -> io::Result<()> {
+    let leads_there = |link: &PathBuf| link.read_link().is_ok_and(|to| to.starts_with(target));
+    links(logs).into_iter().flat_map(inside).filter(leads_there).try_for_each(fs::remove_file)
+}
+
+fn inside(dir: PathBuf) -> impl Iterator<Item = PathBuf> {
+    fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
 #[cfg(test)]

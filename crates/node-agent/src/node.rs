@@ -200,7 +200,7 @@ pub fn status(
         allocatable: Some(allocatable),
         conditions: Some(conditions(&old_conditions, seen, now)),
         daemon_endpoints: Some(NodeDaemonEndpoints { kubelet_endpoint: endpoint }),
-        declared_features: Some(vec![client::fit::RESTARTS_ALL.to_owned()]),
+        declared_features: Some(api::features::ALL.map(str::to_owned).into()),
         images: Some(images(&seen.images)),
         features: seen
             .health

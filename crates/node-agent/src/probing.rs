@@ -4,12 +4,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use daemon::call;
 use daemon::tls::ClientTls;
+use futures::FutureExt as _;
+use http_body_util::{BodyExt as _, Empty};
+use hyper::client::conn::http1;
+use hyper_util::rt::TokioIo;
 use k8s_openapi::api::core::v1::{Container, HTTPGetAction, LifecycleHandler, Probe};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use rustls::pki_types::ServerName;
-use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tonic::transport::Endpoint;
@@ -21,11 +26,12 @@ use crate::runtime::Runtime;
 /// How much of what a failed command prints is told, in bytes.
 const OUTPUT_BYTES_MAX: usize = 10 << 10;
 /// How much of an answer is read, in bytes.
-const ANSWER_BYTES_MAX: u64 = 10 << 10;
+const ANSWER_BYTES_MAX: usize = 10 << 10;
 const REDIRECTS_MAX: usize = 10;
 /// A hook may take as long as its pod lets it.
 const HOOK_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
-const NOT_IN_PATHS: &percent_encoding::AsciiSet = &percent_encoding::CONTROLS.add(b' ');
+const NOT_IN_PATHS: &percent_encoding::AsciiSet =
+    &percent_encoding::CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>').add(b'`');
 const USER_AGENT: &str = "kube-probe/1.36";
 
 /// Why a probe did not go well.
@@ -261,36 +267,40 @@ async fn http(
 
 async fn ask(get: &HTTPGetAction, target: &Target, limit: Duration) -> Result<Answer, String> {
     let Target { tls, host, port, path } = target;
-    let request = request(get, path, &join(host, *port));
+    let request = request(get, path, &join(host, *port)).map_err(|e| e.to_string())?;
     let stream = dial(host, *port, limit).await?;
     if !tls {
-        return answer(stream, &request).await;
+        return answer(stream, request).await;
     }
     let name = ServerName::try_from(host.clone()).map_err(|e| e.to_string())?;
     // Probes ask whether a server answers, not who it is, and send nothing else over the connection.
     let config = call::config(&ClientTls::default(), true).map_err(|e| e.to_string())?;
     let connector = TlsConnector::from(Arc::new(config));
     let stream = connector.connect(name, stream).await.map_err(|e| e.to_string())?;
-    answer(stream, &request).await
+    answer(stream, request).await
 }
 
-fn request(get: &HTTPGetAction, path: &str, authority: &str) -> String {
+type Request = http::Request<Empty<Bytes>>;
+
+fn request(get: &HTTPGetAction, path: &str, authority: &str) -> http::Result<Request> {
     let given = || get.http_headers.iter().flatten();
-    let has = |name: &str| given().any(|h| h.name.eq_ignore_ascii_case(name));
     let path = percent_encoding::utf8_percent_encode(path, NOT_IN_PATHS);
-    let mut request = format!("GET {path} HTTP/1.1\r\n");
-    for (name, value) in [("Host", authority), ("User-Agent", USER_AGENT), ("Accept", "*/*")] {
-        if !has(name) {
-            request.push_str(&format!("{name}: {value}\r\n"));
+    let mut request = http::Request::get(path.to_string());
+    let usual = [
+        ("Host", authority),
+        ("User-Agent", USER_AGENT),
+        ("Accept", "*/*"),
+        ("Connection", "close"),
+    ];
+    for (name, value) in usual {
+        if !given().any(|header| header.name.eq_ignore_ascii_case(name)) {
+            request = request.header(name, value);
         }
     }
     for header in given() {
-        // A line break would begin another header.
-        let clean = |text: &str| text.replace(['\r', '\n'], "");
-        request.push_str(&format!("{}: {}\r\n", clean(&header.name), clean(&header.value)));
+        request = request.header(&header.name, header.value.replace(['\r', '\n'], ""));
     }
-    request.push_str("Connection: close\r\n\r\n");
-    request
+    request.body(Empty::new())
 }
 
 /// What is read of an answer.
@@ -298,41 +308,43 @@ struct Answer {
     code: u16,
     /// Where it redirects to.
     location: Option<String>,
-    /// What it says, where it redirects.
+    /// The beginning of what it says.
     body: String,
 }
 
-/// Sends a request and reads the answer, whose body is left alone but for redirects.
+/// Sends a request and reads the answer. A server is not well, nor a hook done, before its body is there.
 async fn answer(
-    mut stream: impl AsyncRead + AsyncWrite + Unpin,
-    request: &str,
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    request: Request,
 ) -> Result<Answer, String> {
-    stream.write_all(request.as_bytes()).await.map_err(|e| e.to_string())?;
-    let mut reader = BufReader::new(stream).take(ANSWER_BYTES_MAX);
-    let mut line = String::new();
-    let read = reader.read_line(&mut line).await.map_err(|e| e.to_string())?;
-    if read == 0 {
-        return Err("EOF".to_owned());
-    }
-    let code = line.split_whitespace().nth(1).and_then(|code| code.parse().ok());
-    let code = code.ok_or_else(|| format!("malformed HTTP response {:?}", line.trim_end()))?;
-    let mut answer = Answer { code, location: None, body: String::new() };
-    if !matches!(code, 301 | 302 | 303 | 307 | 308) {
-        return Ok(answer);
-    }
-    let mut rest = Vec::new();
-    // The head, and what has come with it: a server need not close, nor do so in good order.
-    while !rest.ends_with(b"\r\n\r\n")
-        && reader.read_until(b'\n', &mut rest).await.is_ok_and(|n| n > 0)
-    {}
-    rest.extend(reader.get_ref().buffer());
-    let rest = String::from_utf8_lossy(&rest);
-    let (head, body) = rest.split_once("\r\n\r\n").unwrap_or((&rest, ""));
-    let mut headers = head.lines().filter_map(|line| line.split_once(':'));
-    let location = headers.find(|(name, _)| name.eq_ignore_ascii_case("location"));
-    answer.location = location.map(|(_, to)| to.trim().to_owned());
-    body.trim_end().clone_into(&mut answer.body);
-    Ok(answer)
+    let said = |error: hyper::Error| match error.is_incomplete_message() {
+        true => "EOF".to_owned(),
+        false => error.to_string(),
+    };
+    let shaken = http1::Builder::new()
+        .title_case_headers(true)
+        .allow_spaces_after_header_name_in_responses(true)
+        .allow_obsolete_multiline_headers_in_responses(true)
+        .handshake(TokioIo::new(stream));
+    let (mut sender, connection) = shaken.await.map_err(said)?;
+    let asked = async {
+        let (head, mut body) = sender.send_request(request).await.map_err(said)?.into_parts();
+        let mut text = Vec::new();
+        // Many servers do not close in good order.
+        while text.len() < ANSWER_BYTES_MAX
+            && let Some(Ok(frame)) = body.frame().await
+        {
+            text.extend(frame.data_ref().into_iter().flatten());
+        }
+        let code = head.status.as_u16();
+        let location = head.headers.get(http::header::LOCATION);
+        let location = location.filter(|_| matches!(code, 301..=303 | 307 | 308));
+        let location = location.map(|to| String::from_utf8_lossy(to.as_bytes()).into_owned());
+        Ok(Answer { code, location, body: String::from_utf8_lossy(&text).trim_end().to_owned() })
+    };
+    // Its end reaches the one who asks.
+    let carried = connection.then(|_| std::future::pending());
+    tokio::select! { answer = asked => answer, never = carried => never }
 }
 
 async fn health(ip: &str, port: i32, service: &str, limit: Duration) -> Result<(), String> {
@@ -365,6 +377,7 @@ async fn health(ip: &str, port: i32, service: &str, limit: Duration) -> Result<(
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
 
     use super::*;
@@ -424,6 +437,7 @@ mod tests {
                 "HTTP/1.0 302 Found\r\nLocation: http://0.0.0.0/\r\n\r\nthere",
                 Ok(Some("Probe terminated redirects, Response body: there".to_owned())),
             ),
+            ("HTTP/1.1 103 Early Hints\r\n\r\nHTTP/1.1 200 OK\r\n\r\n", Ok(None)),
             ("HTTP/1.1 500 Oh\r\n\r\n", Err("HTTP probe failed with statuscode: 500".to_owned())),
         ] {
             let (port, serve) = answering(answer).await;
@@ -432,7 +446,7 @@ mod tests {
                 tokio::join!(serve, http(&get, &container, "127.0.0.1", limit, 200..400));
             assert_eq!(got, want, "{answer}");
             assert!(sent.starts_with("GET /ready HTTP/1.1\r\n"), "{sent}");
-            assert!(sent.contains("host: h\r\n") && !sent.contains("Host: 127"), "{sent}");
+            assert!(sent.contains("Host: h\r\n") && !sent.contains("Host: 127"), "{sent}");
             assert!(sent.contains("X-A: bEvil: 1\r\n"), "{sent}");
         }
     }

@@ -20,6 +20,7 @@ pub(crate) async fn run(
     runtime: Runtime,
     ctx: Context,
 ) -> anyhow::Result<()> {
+    let mut first = true;
     loop {
         tokio::select! {
             () = ctx.shutdown.cancelled() => return Ok(()),
@@ -27,7 +28,9 @@ pub(crate) async fn run(
         }
         let (dir, looking) = (root.clone(), ctx.tasks.clone());
         let large = looking.blocking(move || large(&dir, bytes_max)).await.unwrap_or_default();
-        if large.is_empty() {
+        // The agent before this one may have been killed between moving a log and having it begun anew.
+        let is_first = std::mem::take(&mut first);
+        if large.is_empty() && !is_first {
             continue;
         }
         let pods = match runtime.pods().await {
@@ -39,13 +42,25 @@ pub(crate) async fn run(
         };
         for run in pods.values().flat_map(|pod| &pod.containers) {
             let path = Path::new(&run.log_path);
+            if run.state == State::Running && is_first && path.parent().is_some() && !path.exists()
+            {
+                let reopened = runtime.reopen_log(&run.id).await;
+                tracing::info!(log = run.log_path, ?reopened, "a log was missing");
+            }
             if run.state != State::Running || !large.iter().any(|log| log == path) {
                 continue;
             }
-            if let Err(error) = rotate(path, files_max, ctx.clock.now()) {
-                tracing::warn!(%error, log = run.log_path, "log not moved aside");
-            } else if let Err(error) = runtime.reopen_log(&run.id).await {
-                tracing::warn!(%error, log = run.log_path, "log not begun anew");
+            let rotated = async {
+                let aside = rotate(path, files_max, ctx.clock.now())?;
+                if let Err(error) = runtime.reopen_log(&run.id).await {
+                    // The container has just ended, most likely.
+                    tracing::info!(%error, log = run.log_path, "log not begun anew");
+                    std::fs::rename(aside, path)?;
+                }
+                io::Result::Ok(())
+            };
+            if let Err(error) = rotated.await {
+                tracing::warn!(%error, log = run.log_path, "log not moved");
             }
         }
     }
@@ -67,11 +82,11 @@ fn large(root: &Path, bytes_max: u64) -> Vec<PathBuf> {
     found
 }
 
-/// Moves a log aside under the time's name, and removes the oldest of its kind.
-fn rotate(log: &Path, files_max: usize, now: Timestamp) -> io::Result<()> {
+/// Moves a log aside under the time's name, which is returned, and removes the oldest of its kind.
+fn rotate(log: &Path, files_max: usize, now: Timestamp) -> io::Result<PathBuf> {
     let stamp = now.strftime("%Y%m%d-%H%M%S");
     let name = log.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
-    let Some(dir) = log.parent() else { return Ok(()) };
+    let dir = log.parent().ok_or(io::ErrorKind::NotFound)?;
     let prefix = format!("{name}.");
     let mut old: Vec<PathBuf> = std::fs::read_dir(dir)?
         .flatten()
@@ -84,7 +99,8 @@ fn rotate(log: &Path, files_max: usize, now: Timestamp) -> io::Result<()> {
     for path in &old[..old.len().saturating_sub(kept)] {
         std::fs::remove_file(path)?;
     }
-    std::fs::rename(log, dir.join(format!("{prefix}{stamp}")))
+    let aside = dir.join(format!("{prefix}{stamp}"));
+    std::fs::rename(log, &aside).map(|()| aside)
 }
 
 #[cfg(test)]

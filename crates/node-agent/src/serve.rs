@@ -360,8 +360,10 @@ async fn copy_in(process: &mut Process, input: &mut Messages<pb::ExecInput>) -> 
                 process.close_stdin().await.map_err(broken)?;
             }
             Some(Input::Resize(size)) => {
-                let (width, height) = (size.width, size.height);
-                process.resize(width, height).await.map_err(broken)?;
+                // A short command has ended before its first size comes.
+                if let Err(error) = process.resize(size.width, size.height).await {
+                    tracing::debug!(%error, "terminal not resized");
+                }
             }
             _ => {}
         }
@@ -413,6 +415,8 @@ async fn run_command(
                 left = left.saturating_sub(FOLLOW_PERIOD);
             }
         }
+    } else {
+        process.kill_group();
     }
     process.finish().await;
     for copy in &copies {

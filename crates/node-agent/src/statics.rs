@@ -12,6 +12,7 @@ use std::time::Duration;
 use api::catalog::{Catalog, Resource};
 use api::codec::yaml;
 use client::transport::{Client, Delete};
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod, Toleration};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use parking_lot::Mutex;
@@ -41,6 +42,8 @@ pub(crate) struct Statics {
     dir: PathBuf,
     node: String,
     resource: Option<Arc<Resource>>,
+    /// When the agent has started.
+    began: Timestamp,
     pods: Mutex<BTreeMap<PathBuf, Arc<Pod>>>,
 }
 
@@ -53,11 +56,12 @@ enum Step {
 
 impl Statics {
     /// The pods in `dir`, which is none where its name is empty.
-    pub(crate) fn new(dir: &str, node: &str) -> Self {
+    pub(crate) fn new(dir: &str, node: &str, began: Timestamp) -> Self {
         let resource =
             (!dir.is_empty()).then(|| Catalog::builtin().find("", "v1", "pods").cloned());
         let (dir, node) = (PathBuf::from(dir), node.to_owned());
-        let statics = Self { dir, node, resource: resource.flatten(), pods: Mutex::default() };
+        let statics =
+            Self { dir, node, resource: resource.flatten(), began, pods: Mutex::default() };
         statics.read();
         statics
     }
@@ -129,7 +133,7 @@ impl Statics {
     pub(crate) fn pods(&self, there: &[Arc<Pod>]) -> Vec<(Arc<Pod>, Option<Arc<Pod>>)> {
         let own = self.pods.lock().clone();
         let with_mirror = own.into_values().map(|pod| {
-            let mirror = there.iter().find(|mirror| shows(mirror, &pod)).cloned();
+            let mirror = there.iter().find(|mirror| shows(mirror, &pod, self.began)).cloned();
             let Some(mirror) = mirror else { return (pod, None) };
             let mut pod = (*pod).clone();
             pod.status.clone_from(&mirror.status);
@@ -149,7 +153,7 @@ impl Statics {
     pub(crate) async fn mirror(&self, client: &Client, there: &[Arc<Pod>], node: Option<&Node>) {
         let Some(node) = node else { return };
         let own: Vec<_> = self.pods.lock().values().cloned().collect();
-        for step in steps(&own, there, node) {
+        for step in steps(&own, there, node, self.began) {
             let done = match step {
                 Step::Create(pod) => client.create::<Pod>(&pod).await.map(drop),
                 Step::Delete { namespace, name, uid } => {
@@ -171,16 +175,24 @@ fn note<'a>(pod: &'a Pod, key: &str) -> Option<&'a String> {
     pod.metadata.annotations.as_ref()?.get(key)
 }
 
-/// Whether a mirror shows this very pod.
-fn shows(mirror: &Pod, pod: &Pod) -> bool {
-    (name(mirror), namespace(mirror)) == (name(pod), namespace(pod))
+/// Whether a mirror shows this very pod. One that an earlier agent has ended, as at a shutdown, is begun anew.
+fn shows(mirror: &Pod, pod: &Pod, began: Timestamp) -> bool {
+    let is_over = crate::pod::sync::ended(mirror)
+        && mirror.status.as_ref().is_some_and(|status| status.reason.is_some())
+        && mirror
+            .metadata
+            .creation_timestamp
+            .as_ref()
+            .is_some_and(|made| made.0.as_second() < began.as_second());
+    !is_over
+        && (name(mirror), namespace(mirror)) == (name(pod), namespace(pod))
         && note(mirror, MIRROR) == note(pod, HASH)
         && mirror.metadata.deletion_timestamp.is_none()
 }
 
-fn steps(own: &[Arc<Pod>], there: &[Arc<Pod>], node: &Node) -> Vec<Step> {
+fn steps(own: &[Arc<Pod>], there: &[Arc<Pod>], node: &Node, began: Timestamp) -> Vec<Step> {
     let mirrors = || there.iter().filter(|pod| is_mirror(pod));
-    let stale = mirrors().filter(|mirror| !own.iter().any(|pod| shows(mirror, pod)));
+    let stale = mirrors().filter(|mirror| !own.iter().any(|pod| shows(mirror, pod, began)));
     let deletes = stale.map(|mirror| Step::Delete {
         namespace: namespace(mirror).to_owned(),
         name: name(mirror).to_owned(),
@@ -221,7 +233,7 @@ mod tests {
         fs::write(dir.path().join("web.yaml"), FILE).unwrap();
         fs::write(dir.path().join(".hidden"), FILE).unwrap();
         fs::write(dir.path().join("odd.yaml"), "{").unwrap();
-        let statics = Statics::new(dir.path().to_str().unwrap(), "n1");
+        let statics = Statics::new(dir.path().to_str().unwrap(), "n1", Timestamp::MAX);
         let (pod, mirror) = statics.pods(&[]).remove(0);
         assert_eq!((name(&pod), namespace(&pod), mirror), ("web-n1", "default", None));
         assert_eq!(pod.spec.as_ref().unwrap().restart_policy.as_deref(), Some("Always"));
@@ -229,15 +241,17 @@ mod tests {
 
         let node = Node::default();
         let own = statics.pods.lock().values().cloned().collect::<Vec<_>>();
-        let [Step::Create(mirror)] = &steps(&own, &[], &node)[..] else { panic!("one mirror") };
+        let [Step::Create(mirror)] = &steps(&own, &[], &node, Timestamp::MAX)[..] else {
+            panic!("one mirror")
+        };
         let mirror = Arc::new((**mirror).clone());
-        assert_eq!(steps(&own, std::slice::from_ref(&mirror), &node), []);
+        assert_eq!(steps(&own, std::slice::from_ref(&mirror), &node, Timestamp::MAX), []);
         assert_eq!(statics.pods(std::slice::from_ref(&mirror))[0].1, Some(mirror.clone()));
 
         fs::write(dir.path().join("web.yaml"), format!("{FILE}  hostNetwork: true\n")).unwrap();
         assert!(statics.read());
         let own = statics.pods.lock().values().cloned().collect::<Vec<_>>();
-        let old = steps(&own, &[mirror], &node);
+        let old = steps(&own, &[mirror], &node, Timestamp::MAX);
         assert!(matches!(&old[..], [Step::Delete { name, .. }] if name == "web-n1"), "{old:?}");
     }
 }

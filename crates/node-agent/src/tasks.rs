@@ -15,7 +15,9 @@ use containerd_client::services::v1::{
     KillRequest, ListContainersRequest, ResizePtyRequest, StartRequest, UpdateContainerRequest,
     WaitRequest,
 };
+use nix::sys::signal::{Signal, killpg};
 use nix::sys::stat::Mode;
+use nix::unistd::Pid;
 use serde_json::Value;
 use tokio::net::unix::pipe;
 use tonic::transport::Channel;
@@ -45,6 +47,8 @@ pub struct Process {
     channel: Channel,
     container: String,
     exec: String,
+    /// As containerd sees it; 0 until it runs.
+    pid: u32,
     dir: PathBuf,
     /// Where its input is written; dropped and then [`Process::close_stdin`] to end it.
     pub stdin: Option<pipe::Sender>,
@@ -84,6 +88,7 @@ impl Process {
             channel: channel.clone(),
             container: command.container.clone(),
             exec: id.to_owned(),
+            pid: 0,
             dir: dir.clone(),
             stdin: None,
             stdout: Some(reader(&stdout).context("open output")?),
@@ -115,13 +120,15 @@ impl Process {
         }
     }
 
-    async fn launch(&self, request: ExecProcessRequest) -> anyhow::Result<()> {
+    async fn launch(&mut self, request: ExecProcessRequest) -> anyhow::Result<()> {
         let mut tasks = TasksClient::new(self.channel.clone());
         let call = tasks.exec(ours(request, None));
         tokio::time::timeout(CALL_TIMEOUT, call).await.context("no answer in time")??;
         let (container_id, exec_id) = (self.container.clone(), self.exec.clone());
         let call = tasks.start(ours(StartRequest { container_id, exec_id }, None));
-        tokio::time::timeout(CALL_TIMEOUT, call).await.context("no answer in time")??;
+        let started =
+            tokio::time::timeout(CALL_TIMEOUT, call).await.context("no answer in time")?;
+        self.pid = started?.into_inner().pid;
         Ok(())
     }
 
@@ -170,6 +177,17 @@ impl Process {
         let call = tasks.resize_pty(ours(request, None));
         tokio::time::timeout(CALL_TIMEOUT, call).await.context("no answer in time")??;
         Ok(())
+    }
+
+    /// Kills it with the children that have not left its process group: containerd kills it alone.
+    pub fn kill_group(&self) {
+        // The number is another's if it has ended, or if containerd counts in another namespace.
+        let groups = std::fs::read_to_string(format!("/proc/{}/cgroup", self.pid));
+        if groups.is_ok_and(|groups| groups.contains(&self.container))
+            && let Err(error) = killpg(Pid::from_raw(self.pid.cast_signed()), Signal::SIGKILL)
+        {
+            tracing::debug!(%error, "children of a command not killed");
+        }
     }
 
     /// Kills it if it still runs, and removes what it left.

@@ -196,7 +196,7 @@ impl Volumes {
         node: &NodeFacts,
         sources: &Sources,
     ) -> Result<BTreeMap<String, PathBuf>, String> {
-        let mut made = BTreeMap::new();
+        let (mut made, mut failed) = (BTreeMap::new(), None);
         for volume in pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()) {
             if volume.image.is_some() {
                 continue; // there once it is pulled, for the first container that mounts it
@@ -209,11 +209,14 @@ impl Volumes {
                     tracing::debug!(name, error, "unused volume")
                 }
                 Err(error) => {
-                    return Err(format!("MountVolume.SetUp failed for volume {name:?} : {error}"));
+                    // Those after it, a token's among them, are still looked after.
+                    failed.get_or_insert(format!(
+                        "MountVolume.SetUp failed for volume {name:?} : {error}"
+                    ));
                 }
             }
         }
-        Ok(made)
+        failed.map_or(Ok(made), Err)
     }
 
     async fn prepare_one(
@@ -230,17 +233,35 @@ impl Volumes {
             return self.share(pod, &volume.name, source, &[]).await;
         }
         if let Some(source) = csi::Source::inline(pod, volume) {
-            return self.publish(pod, &source).await;
+            return self.or_as_before(pod, volume, self.publish(pod, &source).await);
         }
         let tokens = self.tokens(pod, volume).await;
         match tokens.and_then(|tokens| fill::kind(pod, volume, node, sources, &tokens)) {
+            Ok(Kind::Host { path, of }) => {
+                self.or_as_before(pod, volume, host_path(&path, &of).map_err(|e| e.to_string()))
+            }
             Ok(kind) => self.make(pod, volume, kind).map_err(|error| error.to_string()),
-            // It keeps what it has, and the volumes after it, a token's among them, are still looked after.
+            // It keeps what it has.
             Err(error) => {
                 tracing::debug!(pod = uid(pod), volume = volume.name, error, "not filled");
                 self.filled(pod, volume).ok_or(error)
             }
         }
+    }
+
+    /// A volume that is none of ours stays where it was if it fails later: containers can still start again.
+    fn or_as_before(
+        &self,
+        pod: &Pod,
+        volume: &Volume,
+        now: Result<PathBuf, String>,
+    ) -> Result<PathBuf, String> {
+        let mut all = self.claimed.lock();
+        let had = all.entry(uid(pod).to_owned()).or_default();
+        let path =
+            now.or_else(|error| had.get(&volume.name).map(|had| had.path.clone()).ok_or(error))?;
+        had.insert(volume.name.clone(), Claimed { path: path.clone(), bytes: None });
+        Ok(path)
     }
 
     /// Where a volume is that has got its files before.

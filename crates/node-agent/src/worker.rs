@@ -448,6 +448,11 @@ impl Worker {
         if let Some((reason, text)) = resized(pod, said, &wanted) {
             self.tell(pod, None, "Normal", reason, text);
         }
+        // The control plane may have said "not ready" after us, of a node that it had not heard of yet.
+        let is_ready = |status: &PodStatus| {
+            status.conditions.iter().flatten().any(|c| c.type_ == "Ready" && c.status == "True")
+        };
+        self.unsure |= is_ready(&wanted) && !pod.status.as_ref().is_some_and(is_ready);
         if let Some(patch) = change(said, &wanted) {
             self.shared.reporter.put(shown, patch, self.inbox.clone());
             (self.said, self.unsure) = (Some(wanted), true);
@@ -467,7 +472,15 @@ impl Worker {
                 Step::CreateSandbox { attempt } => self.sandbox(pod, attempt).await?,
                 Step::StopSandbox { id } => self.shared.runtime.stop_sandbox(&id).await?,
                 Step::RemoveSandbox { id } => self.shared.runtime.remove_sandbox(&id).await?,
-                Step::RemoveContainer { id } => self.shared.runtime.remove_container(&id).await?,
+                Step::RemoveContainer { id } => {
+                    if let Some(run) = seen.containers.iter().find(|run| run.id == id)
+                        && let Err(error) =
+                            crate::log_links::remove_run(&self.shared.node.log_dir, run)
+                    {
+                        tracing::warn!(%error, container = id, "its log stays until its pod goes");
+                    }
+                    self.shared.runtime.remove_container(&id).await?;
+                }
                 Step::Start { name, attempt, crashed, sandbox } => {
                     if let Some(crashed) = crashed {
                         let backoff = self.local.backoff.entry(name.clone()).or_default();

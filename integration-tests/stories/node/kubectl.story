@@ -1,9 +1,10 @@
 let page GET nodes/n1/proxy
+let share resources: {requests: {cpu: 500m}}
 let home /api/v1/namespaces/default
 soon GET serviceaccounts/default
 POST pods {metadata: {name: a, labels: {app: a}}, spec: {terminationGracePeriodSeconds: 0, volumes: [{name: v, emptyDir: {}}],
   containers: [{name: c, image: "sh:1", args: [-c, "echo hi | tee /v/index.html; httpd -fp 8080 -h /v"], ports: [{containerPort: 8080}],
-  volumeMounts: [{name: v, mountPath: /v}], readinessProbe: {periodSeconds: 1, tcpSocket: {port: 8080}}}]}}
+  $share, volumeMounts: [{name: v, mountPath: /v}], readinessProbe: {periodSeconds: 1, tcpSocket: {port: 8080}}}]}}
 POST services {metadata: {name: a}, spec: {selector: {app: a}, ports: [{name: web, port: 80, targetPort: 8080}]}}
 RUN kubectl wait --for condition=Ready pod/a
 
@@ -44,3 +45,34 @@ let cat -- /sh -c 'tr a-z A-Z; exit 3'
 RUN echo in | kubectl exec -n default -i a $cat -> 3 "~IN"
 RUN export KUBECTL_REMOTE_COMMAND_WEBSOCKETS=false; echo in | kubectl exec -n default -i a $cat -> 3 "~IN"
 RUN echo in | kubectl run b -i --rm --restart Never --image sh:1 --command -- /sh -c 'read l; exit ${#l}' -> 2
+
+## A command may say more than it hears, however much that is
+let much head -c 30000000 /dev/zero | kubectl exec -n default -i a -- /sh -c base64 | wc -c
+RUN $much -> 0 "40526316"
+RUN export KUBECTL_REMOTE_COMMAND_WEBSOCKETS=false; $much -> 0 "40526316"
+
+## A terminal has the client's size, and a command that ends before that is known does not fail
+let terminal kubectl --kubeconfig $dir/admin.kubeconfig --cache-dir $dir/cache exec -it a -- /sh -c
+RUN script -qec "stty rows 11 cols 22; $terminal 'until stty size | grep 11; do sleep 0.1; done'" /dev/null -> 0 "~11 22"
+RUN for n in $(seq 20); do script -qec "stty rows 11 cols 22; $terminal 'echo x'" /dev/null | grep -q x || exit 1; done
+
+## Draining a node evicts its pods as far as their budget allows
+let drain kubectl drain far --force --timeout 3s
+POST nodes {metadata: {name: far}, spec: {unschedulable: true}}
+POST pods {metadata: {name: d, labels: {a: d}}, spec: {nodeName: far, terminationGracePeriodSeconds: 0, containers: [{name: c, image: i}]}}
+PATCH pods/d/status {status: {phase: Running, conditions: [{type: Ready, status: "True"}]}}
+POST poddisruptionbudgets {metadata: {name: d}, spec: {minAvailable: 1, selector: {matchLabels: {a: d}}}}
+RUN $drain -> 1 "~disruption budget"
+DELETE poddisruptionbudgets/d
+RUN $drain -> 0 "~pod/d evicted"
+DELETE nodes/far
+
+## A hundred sessions are open at once
+# In a pod of their own, since containerd starts the commands of one in turn.
+let session $program exec --data-dir $dir -n $ns e -- /sh -c "sleep 999; echo $n"
+POST pods {metadata: {name: e}, spec: {terminationGracePeriodSeconds: 0, containers: [{name: c, image: "sh:1", args: [-c, tail -f /dev/null], $share}]}}
+RUN kubectl wait --for condition=Ready pod/e
+RUN for n in $(seq 100); do $session >>$dir/sessions.out & done >/dev/null 2>&1
+soon RUN kubectl exec e -- /sh -c 'pidof sleep | wc -w' -> 0 "100"
+RUN kubectl exec e -- /sh -c 'killall sleep'
+soon RUN sort -u $dir/sessions.out | wc -l -> 0 "100"

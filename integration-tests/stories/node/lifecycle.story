@@ -78,3 +78,8 @@ soon GET events -> 200 "~is too long (64 characters is the max"
 ## The node tells how it fares
 soon GET /api/v1/events?fieldSelector=involvedObject.name=n1 -> 200 ["~Starting kubelet.", "~Node n1 status is now: NodeReady", "..."]
 soon GET /api/v1/events?fieldSelector=reason=NodeAllocatableEnforced -> 200 ["~Updated Node Allocatable limit across pods", "..."]
+
+## The logs of all but the last two runs go with their containers
+POST pods {metadata: {name: a}, spec: {terminationGracePeriodSeconds: 0, containers: [{name: c, image: "sh:1", args: [-c, echo]}]}}
+soon GET pods/a -> 200 {status: {containerStatuses: [{restartCount: 2}]}}
+soon RUN find $dir -path "*/$ns*/c/*.log" -printf '%f ' -> 0 ["!~0.log", "~2.log", "..."]

@@ -55,10 +55,10 @@ POST pods {$a, spec: {$quick, $volume, securityContext: {sysctls: [{name: kernel
   containers: [{name: c, $sh, args: [-c, sysctl kernel.msgmax; sleep 999]}]}}
 soon GET pods/a/log -> 200 "~= 9999"
 
-## A stream that is idle ends, and its process with it
+## A stream that is idle ends, and its processes with it
 POST pods {$a, spec: {$quick, $idle}}
 soon GET pods/a -> 200 $ready
-$in 'exec sleep 777' -> 1 "~idle"
+$in 'sleep 777 | cat' -> 1 "~idle"
 soon $in ps -> 0 "!~sleep 777"
 
 ## A large log is begun anew, and the oldest of its files go

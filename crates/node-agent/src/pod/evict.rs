@@ -120,7 +120,8 @@ pub fn excess(pod: &Pod, used: &Used) -> Option<String> {
         }
     }
     let limits: Vec<Option<Quantity>> = spec.containers.iter().map(limit).collect();
-    let total: i64 = limits.iter().flatten().map(|limit| limit.value()).sum();
+    let total =
+        super::resources::busiest(spec, |container| limit(container).map_or(0, Quantity::value));
     if total > 0 && limits.iter().all(Option::is_some) && Short::Disk.total(used) > total {
         let total = Quantity::of(total);
         return Some(format!(
@@ -196,8 +197,7 @@ fn asked_by(container: &Container, short: Short) -> Quantity {
 }
 
 fn asked(pod: &Pod, short: Short) -> i64 {
-    let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
-    containers.map(|container| asked_by(container, short).value()).sum()
+    super::admit::request(pod, short.resource())
 }
 
 #[cfg(test)]

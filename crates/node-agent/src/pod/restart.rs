@@ -29,7 +29,8 @@ pub fn restarts(spec: &PodSpec, role: Role, container: &ContainerSpec, run: &Con
         _ if matches!(run.stopped_for, Some(Why::Changed | Why::Resized)) => true,
         // Many a server ends with 0 when it is told to.
         (_, "OnFailure")
-            if exit_code != 0 || matches!(run.stopped_for, Some(Why::Liveness | Why::Startup)) =>
+            if exit_code != 0
+                || matches!(run.stopped_for, Some(Why::Liveness | Why::Startup | Why::Sandbox)) =>
         {
             true
         }

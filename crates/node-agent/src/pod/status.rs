@@ -35,7 +35,8 @@ pub fn status(
     let old = pod.status.clone().unwrap_or_default();
     // Nothing of it runs, nor will again.
     let ended = pod.metadata.deletion_timestamp.is_some() && !seen.running();
-    let Some(spec) = &pod.spec else { return old };
+    let is_cleared = super::sync::is_evicted(pod) && seen.containers.is_empty();
+    let Some(spec) = pod.spec.as_ref().filter(|_| !is_cleared) else { return old };
     let look = Look { pod, spec, seen, anew: Anew::of(spec, seen), local, node, now };
     let statuses: Vec<(Role, ContainerStatus)> =
         containers(spec).map(|(role, c)| (role, look.container(role, c))).collect();

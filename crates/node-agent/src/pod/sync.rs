@@ -120,6 +120,12 @@ pub fn is_done(pod: &Pod, seen: &RuntimePod) -> bool {
     ended(pod) || pod.spec.as_ref().is_some_and(|spec| finished(spec, seen))
 }
 
+/// Whether the API server has been told that the pod has ended by an eviction.
+#[must_use]
+pub fn is_evicted(pod: &Pod) -> bool {
+    ended(pod) && pod.status.as_ref().is_some_and(|s| s.reason.as_deref() == Some("Evicted"))
+}
+
 /// What to do next for a pod that the API server knows.
 #[must_use]
 pub fn sync(pod: &Pod, seen: &RuntimePod, local: &Local, now: Timestamp) -> Outcome {
@@ -138,7 +144,11 @@ pub fn sync(pod: &Pod, seen: &RuntimePod, local: &Local, now: Timestamp) -> Outc
     }
     if local.evicted.is_some() || is_done(pod, seen) {
         let grace = local.grace_s.unwrap_or_else(|| grace_s(spec));
-        wind_down(spec, seen, local, now, grace, &mut outcome);
+        if wind_down(spec, seen, local, now, grace, &mut outcome) && is_evicted(pod) {
+            // Their files and logs may be what fills the disk.
+            let ids = seen.containers.iter().map(|run| run.id.clone());
+            outcome.steps.extend(ids.map(|id| Step::RemoveContainer { id }));
+        }
         return outcome;
     }
     outcome.is_over = false;
@@ -266,15 +276,16 @@ fn new_sandbox(
     now: Timestamp,
     outcome: &mut Outcome,
 ) {
-    let running = seen.containers.iter().filter(|run| run.state == State::Running);
-    for run in running {
+    let may_run = |run: &&Container| matches!(run.state, State::Running | State::Unknown);
+    for run in seen.containers.iter().filter(may_run) {
         stop(run, grace_s(spec), Why::Sandbox, local, now, outcome);
     }
     if seen.running() {
         return;
     }
-    for sandbox in &seen.sandboxes {
-        if sandbox.ready {
+    for (nth, sandbox) in seen.sandboxes.iter().enumerate() {
+        // One that has died keeps its address until it is stopped.
+        if sandbox.ready || nth == 0 {
             outcome.steps.push(Step::StopSandbox { id: sandbox.id.clone() });
         }
     }
@@ -420,6 +431,10 @@ impl Progress<'_> {
     /// Starts a container, unless it must not be or must wait.
     fn start(&mut self, role: Role, container: &ContainerSpec, run: Option<&Container>) {
         let latest = self.seen.latest(&container.name);
+        // Or two might share its volumes.
+        if let Some(run) = latest.filter(|run| run.state == State::Unknown) {
+            return stop(run, grace_s(self.spec), Why::Sandbox, self.local, self.now, self.outcome);
+        }
         // An app's work stays done in a new sandbox, unless it was cut short for that.
         let earlier = latest.filter(|run| {
             role == Role::App && self.anew.counts(run) && run.stopped_for != Some(Why::Sandbox)
@@ -687,10 +702,25 @@ mod tests {
         let pod = pod(&[], &["x"], "Always");
         let mut lost = seen(vec![run("x", State::Exited, 137, 0)]);
         lost.sandboxes[0].ready = false;
-        assert_eq!(steps(&pod, &lost, &Local::default()), "sandbox 1");
+        assert_eq!(steps(&pod, &lost, &Local::default()), "stop-sandbox s, sandbox 1");
         let exited = |attempt| run("x", State::Exited, 1, attempt);
         let many = seen(vec![run("x", State::Running, 0, 3), exited(2), exited(1), exited(0)]);
         assert_eq!(steps(&pod, &many, &Local::default()), "remove x-1, remove x-0");
+    }
+
+    #[test]
+    fn a_run_of_which_nothing_is_known_is_stopped_before_the_next() {
+        let (pod, runs) = (pod(&[], &["x"], "Always"), seen(vec![run("x", State::Unknown, 0, 0)]));
+        assert!(steps(&pod, &runs, &Local::default()).starts_with("stop x-0"));
+    }
+
+    #[test]
+    fn an_evicted_pod_leaves_nothing_on_the_disk() {
+        let mut pod = pod(&[], &["x"], "Always");
+        pod.status = serde_json::from_str(r#"{"phase": "Failed", "reason": "Evicted"}"#).unwrap();
+        let mut runs = seen(vec![run("x", State::Exited, 137, 0)]);
+        runs.sandboxes[0].ready = false;
+        assert_eq!(steps(&pod, &runs, &Local::default()), "remove x-0");
     }
 
     #[test]

@@ -205,7 +205,12 @@ impl Worker {
     /// The other pods that the node has taken, also before the agent started.
     fn others(&self, admitted: &HashSet<String>) -> Vec<Arc<Pod>> {
         let pods = self.shared.cache.list::<Pod>().into_iter();
-        pods.filter(|pod| uid(pod) != self.uid && (has_begun(pod) || admitted.contains(uid(pod))))
+        // A mirror counts for a static pod that is still there.
+        let is_other = |pod: &Pod| match crate::statics::mirrored(pod) {
+            Some(shown) => shown != self.uid && self.shared.statics.has(shown),
+            None => uid(pod) != self.uid,
+        };
+        pods.filter(|pod| is_other(pod) && (has_begun(pod) || admitted.contains(uid(pod))))
             .collect()
     }
 

@@ -14,6 +14,8 @@ use crate::pod::{Container, RuntimePod, State, restart_policy};
 
 /// Clients, the conformance suite among them, count on a pod being ready right after they have changed its image.
 const CHANGE_PAUSE: Duration = Duration::from_secs(1);
+/// Before the runtime is asked again to stop what it could not.
+const RETRY_PAUSE: Duration = Duration::from_secs(2);
 
 impl Worker {
     pub(super) fn stop_one(
@@ -105,6 +107,7 @@ impl Worker {
             };
             if let Err(error) = stopped {
                 tracing::warn!(container = id, %error, "container not stopped");
+                tokio::time::sleep(daemon::jitter(RETRY_PAUSE)).await;
             }
             inbox.stopped.lock().push(id);
             inbox.wake.notify_one();
