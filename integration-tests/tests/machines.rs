@@ -10,7 +10,7 @@ use client::transport::Kind;
 use integration_tests::apart::project;
 use integration_tests::load::{Load, expose};
 use integration_tests::members::soon;
-use integration_tests::neighbour::Neighbour;
+use integration_tests::neighbour::{Neighbour, within};
 use integration_tests::{Cluster, Seen, machine, name, program};
 use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::{ConfigMap, Node, Pod, Secret, Service, ServiceAccount};
@@ -28,11 +28,13 @@ mod families;
 const NEAR: (&str, &str) = ("near", "10.78.0");
 const FAR: (&str, &str) = ("far", "10.79.0");
 const STRANGER: (&str, &str) = ("stranger", "10.80.0");
+/// The one address for balancers, on the first of them.
+const BALANCER: &str = "10.78.0.200";
 const NODES: [&str; 3] = ["n1", "near", "far"];
 /// How many requests show that a Service sends them everywhere: that one of three pods gets none has a chance of 3 in 10^7.
 const REQUESTS: usize = 40;
 /// How long no write may succeed after a leader was killed, on a busy machine.
-const WRITES_AGAIN_MAX: Duration = Duration::from_secs(10);
+const WRITES_AGAIN_MAX: Duration = Duration::from_secs(3);
 /// How long rules and routes may lag behind the API.
 const LAG_MAX: Duration = Duration::from_secs(5);
 
@@ -126,9 +128,7 @@ impl Drop for Joined {
 
 /// The command by which machines join.
 fn invitation(cluster: &Cluster) -> anyhow::Result<String> {
-    let dir = cluster.dir().display().to_string();
-    let own = program("ironclad")?.display().to_string();
-    machine::output(&own, &["token", "create", "--data-dir", &dir])
+    cluster.says(&["token", "create"])
 }
 
 /// A machine on a network with the first one.
@@ -179,9 +179,7 @@ async fn survives() -> anyhow::Result<()> {
     let cluster = Cluster::with_node()?;
     cluster.up()?;
     let dir = cluster.dir().display().to_string();
-    let own = program("ironclad")?.display().to_string();
-    let words = ["token", "create", "--control-plane", "--data-dir", &dir];
-    let words = machine::output(&own, &words)?;
+    let words = cluster.says(&["token", "create", "--control-plane"])?;
     let [second, third, fourth] = machines;
     let second = Joined::skewed("n2", second?, &words, 60)?;
     let third = Joined::skewed("n3", third?, &words, -60)?;
@@ -214,7 +212,7 @@ async fn survives() -> anyhow::Result<()> {
     client.get::<ConfigMap>("default", "before").await.context("what was acknowledged is lost")?;
     runs_a_pod(&client, "worker").await.context("a node that has joined by the lost machine")?;
 
-    let status = machine::output(&own, &["cluster", "status", "--data-dir", &dir])?;
+    let status = cluster.says(&["cluster", "status"])?;
     ensure!(status.contains("leader"), "commands on the lost machine ask the others: {status}");
 
     // It comes back, and hears what it has missed.
@@ -333,9 +331,8 @@ async fn measured(seen: &Seen, machine: &Neighbour) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A node sees to its own images, and to nothing else of the cluster, whose first machine keeps it in `first`.
-fn own_images(near: &Joined, first: &str) -> anyhow::Result<()> {
-    let own = program("ironclad")?.display().to_string();
+/// A node sees to its own images, and to nothing else of the cluster.
+fn own_images(near: &Joined, cluster: &Cluster) -> anyhow::Result<()> {
     let images = near.ironclad(&["image", "ls", "ironclad/demo"])?;
     ensure!(images.contains("docker.io/ironclad/demo   0.1.0"), "{images}");
     let archive = near.dir.path().join("mine.tar");
@@ -343,7 +340,7 @@ fn own_images(near: &Joined, first: &str) -> anyhow::Result<()> {
     node_agent::images::pack("mine:1", &demo, "demo")?.write(std::fs::File::create(&archive)?)?;
     let loaded = near.ironclad(&["image", "load", &archive.display().to_string()])?;
     ensure!(loaded == "docker.io/library/mine:1 loaded into node near\n", "{loaded}");
-    let everywhere_else = machine::output(&own, &["image", "ls", "mine", "--data-dir", first])?;
+    let everywhere_else = cluster.says(&["image", "ls", "mine"])?;
     ensure!(everywhere_else.trim_end().ends_with(" near"), "{everywhere_else}");
     let refused = near.ironclad(&["get", "nodes"]).err().context("a node administers")?;
     ensure!(
@@ -355,11 +352,9 @@ fn own_images(near: &Joined, first: &str) -> anyhow::Result<()> {
 
 async fn joined() -> anyhow::Result<()> {
     let (near, far) = (plug(NEAR)?, plug(FAR)?);
-    let cluster = Cluster::with_node()?;
+    let cluster = Cluster::with_node()?.with(&["--load-balancer-pools", &format!("{BALANCER}/32")]);
     cluster.up()?;
     let seen = cluster.seen().await?;
-    let dir = cluster.dir().display().to_string();
-    let own = program("ironclad")?.display().to_string();
     let words = invitation(&cluster)?;
     let near = Joined::new("near", near, &words)?;
     let far = Joined::new("far", far, &words)?;
@@ -380,7 +375,7 @@ async fn joined() -> anyhow::Result<()> {
     let ports = json!([{"port": 80, "targetPort": 8080}]);
     seen.create::<Service>(json!({
         "metadata": {"name": "web", "namespace": "default"},
-        "spec": {"selector": labels, "ports": ports},
+        "spec": {"type": "LoadBalancer", "selector": labels, "ports": ports},
     }))
     .await?;
     let pods = seen.ready_pods("web", NODES.len()).await?;
@@ -389,6 +384,8 @@ async fn joined() -> anyhow::Result<()> {
     for machine in [&near, &far] {
         everywhere("from a joined machine", || machine.who(&format!("http://{address}/"))).await?;
     }
+    everywhere("by the pool's address", || near.who(&format!("http://{BALANCER}/"))).await?;
+    datagrams(&pods, &near.machine).context("UDP from a pod to a node behind a tunnel")?;
     // One shares a link with the first, and not with the other.
     let routes = near.machine.run("ip", &["route"])?;
     let pods_of_first =
@@ -397,13 +394,13 @@ async fn joined() -> anyhow::Result<()> {
 
     // The API server finds the agents: by their own certificates.
     for pod in &pods {
-        let said = machine::output(&own, &["logs", name(pod), "--data-dir", &dir])?;
+        let said = cluster.says(&["logs", name(pod)])?;
         ensure!(said.contains("listening"), "{}: {said}", name(pod));
     }
 
     measured(&seen, &near.machine).await.context("pages of a node")?;
 
-    own_images(&near, &dir)?;
+    own_images(&near, &cluster)?;
 
     // Killed, a node comes back with what it has, and its pods and their clients have not noticed.
     let load = Load::start(&format!("{address}:80"));
@@ -422,10 +419,26 @@ async fn joined() -> anyhow::Result<()> {
     let refused = Joined::new("stranger", plug(STRANGER)?, &wrong);
     ensure!(refused.is_err_and(|e| format!("{e:#}").contains("no authority with the fingerprint")));
     cluster.check_log(&[])?;
-    removed(&seen, &dir).await?;
+    removed(&seen, &cluster).await?;
     crate::install::worker(&cluster, &seen, &words).await.context("an installed worker")?;
     drop((near, far));
     Ok(())
+}
+
+/// The pod of the far node asks a server that listens on all addresses of `near`, and is answered from where it has asked.
+fn datagrams(pods: &[Value], near: &Neighbour) -> anyhow::Result<()> {
+    let pod = pods.iter().find(|pod| pod["spec"]["nodeName"] == "far").context("no pod")?;
+    let id = integration_tests::container(pod, "web")["containerID"].as_str().map(str::to_owned);
+    let groups = machine::cgroups(&[id.context("no container")?.replace("containerd://", "")]);
+    let pid = std::fs::read_to_string(groups.first().context("no cgroup")?.join("cgroup.procs"))?;
+    let open = || std::net::UdpSocket::bind("0.0.0.0:0");
+    let client = within(&format!("/proc/{}/ns/net", pid.trim()), open)??;
+    let server = within(near.namespace().trim_start_matches("--net="), open)??;
+    [&client, &server].into_iter().try_for_each(|it| it.set_read_timeout(Some(LAG_MAX)))?;
+    client.connect((format!("{}.2", NEAR.1), server.local_addr()?.port()))?;
+    client.send(b"?")?;
+    server.send_to(b"!", server.recv_from(&mut [0]).context("no question")?.1)?;
+    client.recv(&mut [0]).map(drop).context("no answer")
 }
 
 /// Kills a node, and starts it as if most of a year had passed.
@@ -455,9 +468,8 @@ async fn runs_a_pod(client: &client::Client, node: &str) -> anyhow::Result<()> {
 }
 
 /// A node is drained and forgotten.
-async fn removed(seen: &Seen, dir: &str) -> anyhow::Result<()> {
-    let own = program("ironclad")?.display().to_string();
-    let ironclad = |words: &[&str]| machine::output(&own, &[words, &["--data-dir", dir]].concat());
+async fn removed(seen: &Seen, cluster: &Cluster) -> anyhow::Result<()> {
+    let ironclad = |words: &[&str]| cluster.says(words);
     runs_a_pod(&seen.client, "far").await?;
     ensure!(ironclad(&["node", "drain", "far"]).is_err(), "a pod that nobody makes again is lost");
     ironclad(&["node", "remove", "--force", "far"])?;

@@ -47,9 +47,10 @@ const TAKEOVER_MAX: Duration = Duration::from_secs(2);
 type Case = (&'static str, fn(Mode));
 
 /// What every mode does.
-const CASES: [Case; 10] = [
+const CASES: [Case; 11] = [
     ("Services reach their pods, and refuse without", reach),
     ("traffic that is to stay on a node is that of outsiders", local::insiders),
+    ("a balancer serves its source ranges only", local::source_ranges),
     ("pods keep their addresses towards nodes on the link", neighbours),
     ("a client keeps its pod", affinity),
     ("a UDP client follows its Service", datagrams),

@@ -1,7 +1,7 @@
 //! The certificates that Ingresses name, chosen by the host that a client asks for.
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use anyhow::Context as _;
 use arc_swap::ArcSwap;
@@ -24,7 +24,7 @@ pub(crate) struct Certificates(Arc<ArcSwap<HashMap<String, Arc<CertifiedKey>>>>)
 impl Certificates {
     /// Takes those that `ingresses` name among the Secrets of `cache`. One that cannot be used is told, and left out.
     pub(crate) fn set(&self, ingresses: &[Arc<Ingress>], cache: &Cache) {
-        let mut hosts = HashMap::new();
+        let (mut hosts, mut unnamed) = (HashMap::new(), HashMap::new());
         // The first that names a host has the last word.
         for ingress in ingresses.iter().rev() {
             let place = ingress.metadata.namespace.as_deref().unwrap_or_default();
@@ -33,6 +33,10 @@ impl Certificates {
                 let Some(secret) = cache.get::<Secret>(place, name) else { continue };
                 match certified(&secret) {
                     Ok(key) if tls.hosts.as_ref().is_none_or(Vec::is_empty) => {
+                        let rules =
+                            ingress.spec.iter().flat_map(|spec| spec.rules.iter().flatten());
+                        let own = rules.filter_map(|rule| Some(rule.host.as_ref()?.to_lowercase()));
+                        unnamed.extend(own.map(|host| (host, key.clone())));
                         hosts.insert(ANY.to_owned(), key);
                     }
                     Ok(key) => {
@@ -46,15 +50,15 @@ impl Certificates {
                 }
             }
         }
+        // One without hosts is first for those of its own Ingress that have no other.
+        unnamed.retain(|host: &String, _| find(&hosts, host).is_none());
+        hosts.extend(unnamed);
         self.0.store(Arc::new(hosts));
     }
 
     /// The certificate for a host, by its name or by a wildcard.
     pub(crate) fn find(&self, host: &str) -> Option<Arc<CertifiedKey>> {
-        let hosts = self.0.load();
-        let host = host.to_lowercase();
-        let wildcard = || Some(format!("*.{}", host.split_once('.')?.1));
-        hosts.get(&host).or_else(|| hosts.get(&wildcard()?)).cloned()
+        find(&self.0.load(), &host.to_lowercase())
     }
 
     /// The TLS side of a server that shows them.
@@ -67,11 +71,26 @@ impl Certificates {
     }
 }
 
+fn find(hosts: &HashMap<String, Arc<CertifiedKey>>, host: &str) -> Option<Arc<CertifiedKey>> {
+    let wildcard = || Some(format!("*.{}", host.split_once('.')?.1));
+    hosts.get(host).or_else(|| hosts.get(&wildcard()?)).cloned()
+}
+
 impl ResolvesServerCert for Certificates {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        hello.server_name().and_then(|host| self.find(host)).or_else(|| self.find(ANY))
+        let named = hello.server_name().and_then(|host| self.find(host));
+        named.or_else(|| self.find(ANY)).or_else(|| MAKESHIFT.clone())
     }
 }
+
+/// Shown where there is no other, such as before one is issued: a client that does not check gets through, the others can say why not.
+static MAKESHIFT: LazyLock<Option<Arc<CertifiedKey>>> = LazyLock::new(|| {
+    let make = || {
+        let made = rcgen::generate_simple_self_signed(["ingress.local".to_owned()])?;
+        pair(made.cert.pem().as_bytes(), made.signing_key.serialize_pem().as_bytes())
+    };
+    make().inspect_err(|error| tracing::warn!(%error, "no makeshift certificate")).ok()
+});
 
 /// A Secret of any type may have a certificate. Nothing else of it is kept in memory.
 pub(crate) fn trim(secret: &mut Secret) {
@@ -86,10 +105,17 @@ fn certified(secret: &Secret) -> anyhow::Result<Arc<CertifiedKey>> {
         let data = secret.data.as_ref().and_then(|data| data.get(key));
         data.map(|bytes| bytes.0.as_slice()).with_context(|| format!("no {key}"))
     };
-    let chain = CertificateDer::pem_slice_iter(part("tls.crt")?).collect::<Result<Vec<_>, _>>();
-    let key = PrivateKeyDer::from_pem_slice(part("tls.key")?).context("tls.key")?;
+    pair(part("tls.crt")?, part("tls.key")?)
+}
+
+fn pair(chain: &[u8], key: &[u8]) -> anyhow::Result<Arc<CertifiedKey>> {
+    let chain = CertificateDer::pem_slice_iter(chain).collect::<Result<Vec<_>, _>>();
+    let key = PrivateKeyDer::from_pem_slice(key).context("tls.key")?;
     let key = rustls::crypto::aws_lc_rs::sign::any_supported_type(&key).context("tls.key")?;
     let certified = CertifiedKey::new(chain.context("tls.crt")?, key);
-    certified.keys_match().context("tls.crt and tls.key")?;
-    Ok(Arc::new(certified))
+    match certified.keys_match() {
+        // rustls reads none of version 1, which clients take.
+        Ok(()) | Err(rustls::Error::InvalidCertificate(_)) => Ok(Arc::new(certified)),
+        Err(error) => Err(error).context("tls.crt and tls.key"),
+    }
 }

@@ -248,13 +248,23 @@ impl Visit {
         let first = rand::random_range(0..endpoints.len());
         let all = endpoints[first..].iter().chain(&endpoints[..first]);
         for endpoint in all.take(TRIES) {
-            let answer = std::pin::pin!(async {
+            let mut answer = std::pin::pin!(async {
                 match backend.http2 {
                     true => Box::pin(self.front.pods.http2(*endpoint, head, body)).await,
                     false => self.front.pods.http1(*endpoint, head, body).await,
                 }
             });
-            match tokio::time::timeout(backend.timeout, answer).await {
+            // An upload takes as long as it takes.
+            let mut left = backend.timeout;
+            let answer = loop {
+                match tokio::time::timeout(left, answer.as_mut()).await {
+                    Err(_) if !body.left_of(backend.timeout).is_zero() => {
+                        left = body.left_of(backend.timeout)
+                    }
+                    answer => break answer,
+                }
+            };
+            match answer {
                 Ok(Ok(answer)) => return self.back(answer, upgrade),
                 Ok(Err(Failure::Unreached(error))) => {
                     tracing::info!(%endpoint, %error, "pod does not take the connection");

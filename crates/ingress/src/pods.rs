@@ -21,12 +21,16 @@ use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
+use tokio::time::Instant;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Connections that are kept to one pod.
 const IDLE_MAX: usize = 256;
 /// They are kept for this long, or up to twice.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// What a pod may send ahead of one client of HTTP/2, and of all: so much more that slow ones hold up nobody else.
+const STREAM_WINDOW_BYTES: u32 = 256 << 10;
+const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
 
 /// Connections that wait for a request, the last used last; each with whether it was used since the last sweep.
 type Idle = Arc<Mutex<BTreeMap<SocketAddr, Vec<(SendRequest<Lent>, bool)>>>>;
@@ -145,7 +149,10 @@ impl Pods {
             *used = true;
             return Ok(sender.clone());
         }
-        let (sender, connection) = http2::handshake(TokioExecutor::new(), dial(pod).await?).await?;
+        let mut http2 = http2::Builder::new(TokioExecutor::new());
+        http2.initial_stream_window_size(STREAM_WINDOW_BYTES);
+        http2.initial_connection_window_size(CONNECTION_WINDOW_BYTES);
+        let (sender, connection) = http2.handshake(dial(pod).await?).await?;
         self.ctx.tasks.job(connection);
         self.shared.lock().insert(pod, (sender.clone(), true));
         Ok(sender)
@@ -234,11 +241,20 @@ impl Body for Passed {
 
 /// A request's body, which can be lent again while nothing of it was read.
 #[derive(Debug, Clone)]
-pub(crate) struct Lent(Option<Arc<Mutex<Incoming>>>);
+pub(crate) struct Lent(Option<Arc<Mutex<(Incoming, Instant)>>>);
+
+impl Lent {
+    /// How much of `timeout` is left since any of it was last passed on.
+    pub(crate) fn left_of(&self, timeout: Duration) -> Duration {
+        let left =
+            |body: &Arc<Mutex<(_, Instant)>>| timeout.saturating_sub(body.lock().1.elapsed());
+        self.0.as_ref().map_or(Duration::ZERO, left)
+    }
+}
 
 impl From<Incoming> for Lent {
     fn from(body: Incoming) -> Self {
-        Self((!body.is_end_stream()).then(|| Arc::new(Mutex::new(body))))
+        Self((!body.is_end_stream()).then(|| Arc::new(Mutex::new((body, Instant::now())))))
     }
 }
 
@@ -250,14 +266,18 @@ impl Body for Lent {
         self: Pin<&mut Self>,
         cx: &mut TaskContext<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
-        self.0.as_ref().map_or(Poll::Ready(None), |body| Pin::new(&mut *body.lock()).poll_frame(cx))
+        let Some(lent) = &self.0 else { return Poll::Ready(None) };
+        let (body, moved) = &mut *lent.lock();
+        let frame = std::task::ready!(Pin::new(body).poll_frame(cx));
+        *moved = Instant::now();
+        Poll::Ready(frame)
     }
 
     fn is_end_stream(&self) -> bool {
-        self.0.as_ref().is_none_or(|body| body.lock().is_end_stream())
+        self.0.as_ref().is_none_or(|body| body.lock().0.is_end_stream())
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.0.as_ref().map_or(SizeHint::with_exact(0), |body| body.lock().size_hint())
+        self.0.as_ref().map_or(SizeHint::with_exact(0), |body| body.lock().0.size_hint())
     }
 }

@@ -225,10 +225,8 @@ fn a_host_with_a_certificate_is_served_over_tls() {
             "",
         );
         assert!(answer.contains("x-forwarded-proto: https\r"), "{answer}");
-        assert!(
-            connect("plain.example").write_all(b"GET / HTTP/1.1\r\n").is_err(),
-            "there is no certificate"
-        );
+        let refused = connect("plain.example").write_all(b"GET / HTTP/1.1\r\n").unwrap_err();
+        assert!(refused.to_string().contains("UnknownIssuer"), "a makeshift is shown: {refused}");
     });
 }
 

@@ -20,8 +20,8 @@ use crate::{Config, conntrack, network};
 const ROUND: Duration = Duration::from_millis(400);
 /// A node that misses so many pings in a row is silent.
 const MISSES_MAX: u8 = 4;
-/// After so many rounds, a minute and a half, the control plane has judged a silent node. If its pods are still in Services,
-/// it is pings that do not get through.
+/// After so many rounds, a minute and a half, a control plane that is there has judged a silent node. If its pods are still in
+/// Services, it is pings that do not get through.
 const SILENT_ROUNDS_MAX: u8 = 225;
 /// Nodes whose turn it is in one round. A larger cluster costs no more, and takes longer to notice.
 const ROUND_NODES_MAX: usize = 32;
@@ -56,6 +56,7 @@ async fn run(cache: Cache, own: String, tell: watch::Sender<Vec<String>>) {
     let (wake, mut moved) = watch::channel(());
     follow::<Node>(&cache, &wake, same_node);
     let (mut nodes, mut misses) = (others(&cache, &own), Misses::default());
+    let mut heard = 0;
     loop {
         let has_moved = moved.borrow_and_update().has_changed();
         if has_moved {
@@ -71,7 +72,9 @@ async fn run(cache: Cache, own: String, tell: watch::Sender<Vec<String>>) {
             moved.mark_changed();
             continue;
         }
-        misses.age();
+        // Bookmarks move it once a minute, for as long as anything is written.
+        let revision = cache.revision::<Node>();
+        misses.age(std::mem::replace(&mut heard, revision) != revision);
         let asked: Vec<_> = misses.due(&nodes).into_iter().map(|node| (node, ping(node))).collect();
         tokio::time::sleep(ROUND).await;
         for (node, socket) in asked {
@@ -154,11 +157,11 @@ impl Misses {
         }
     }
 
-    /// Begins a round. Who has been silent for long is as one that has never answered.
-    fn age(&mut self) {
+    /// Begins a round. Who has been silent for long is as one that has never answered, once there is news of the control plane.
+    fn age(&mut self, is_judged: bool) {
         self.counts.retain(|_, count| {
-            *count += u8::from(*count >= MISSES_MAX);
-            *count < SILENT_ROUNDS_MAX
+            *count = count.saturating_add(u8::from(*count >= MISSES_MAX));
+            *count < SILENT_ROUNDS_MAX || !is_judged
         });
     }
 
@@ -199,10 +202,20 @@ mod tests {
     fn a_firewall_that_begins_to_drop_pings_does_not_take_pods_away_for_good() {
         let mut misses = Misses::default();
         for round in 0..1000 {
-            misses.age();
+            misses.age(true);
             misses.note(node(1), round == 0);
             assert_eq!(misses.silent().count(), usize::from((4..225).contains(&round)), "{round}");
         }
+    }
+
+    #[test]
+    fn without_a_control_plane_a_silent_node_stays_so() {
+        let mut misses = Misses::default();
+        for round in 0..1000 {
+            misses.age(false);
+            misses.note(node(1), round == 0);
+        }
+        assert_eq!(misses.silent().count(), 1);
     }
 
     #[test]

@@ -20,6 +20,8 @@ const FORWARDED_MAX: usize = 1000;
 /// Other servers that are tried for one question.
 const UPSTREAMS_MAX: usize = 3;
 const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
+/// For so long others go before one that has not answered.
+const SILENT_FOR: Duration = Duration::from_secs(60);
 /// How long an answer is kept at most, how many are, and of how many records.
 const KEPT_S_MAX: u32 = 30;
 const KEPT_MAX: usize = 4096;
@@ -34,6 +36,8 @@ pub(super) struct Upstream {
     forwarded: Semaphore,
     /// Each answer with the time when it is too old.
     kept: Mutex<HashMap<(String, RecordType), (Sections, Duration)>>,
+    /// When each last gave no answer.
+    silent: Mutex<HashMap<SocketAddr, Duration>>,
     clock: Clock,
 }
 
@@ -57,7 +61,8 @@ impl Sections {
 impl Upstream {
     pub(super) fn new(mut servers: Servers, clock: Clock) -> Self {
         servers.retain(|_, servers| !servers.is_empty());
-        Self { servers, forwarded: Semaphore::new(FORWARDED_MAX), kept: Mutex::default(), clock }
+        let (kept, silent) = Default::default();
+        Self { servers, forwarded: Semaphore::new(FORWARDED_MAX), kept, silent, clock }
     }
 
     /// What the servers of the nearest domain say.
@@ -88,12 +93,16 @@ impl Upstream {
         domains.chain([""]).find_map(|domain| self.servers.get(domain))
     }
 
-    /// Asks servers in turn.
+    /// Asks servers in turn, those last that were silent most recently.
     async fn ask(&self, servers: &[SocketAddr], question: Question) -> Sections {
         let Ok(_permit) = self.forwarded.try_acquire() else {
             tracing::warn!(most = FORWARDED_MAX, "too many questions wait for other servers");
             return Sections::failed(ResponseCode::ServFail);
         };
+        let now = self.clock.monotonic();
+        let lately = |since: &Duration| now < *since + SILENT_FOR;
+        let mut servers = servers.to_vec();
+        servers.sort_by_cached_key(|server| self.silent.lock().get(server).copied().filter(lately));
         for server in servers.iter().take(UPSTREAMS_MAX) {
             let exchange = exchange(*server, question.clone());
             match tokio::time::timeout(UPSTREAM_TIMEOUT, exchange).await {
@@ -110,7 +119,10 @@ impl Upstream {
                 Ok(Err(error)) => {
                     tracing::debug!(%server, error = format!("{error:#}"), "no use asking");
                 }
-                Err(_) => tracing::debug!(%server, "no answer in time"),
+                Err(_) => {
+                    tracing::debug!(%server, "no answer in time");
+                    self.silent.lock().insert(*server, self.clock.monotonic());
+                }
             }
         }
         Sections::failed(ResponseCode::ServFail)

@@ -165,7 +165,10 @@ fn add_routing_mark<A: Family>(batch: &mut Batch, table: &Table, pods: Cidr<A>) 
     chain.set_hook(Hook::PreRouting, FILTER);
     chain.set_policy(Policy::Accept);
     batch.add(&chain, MsgType::Add);
-    add_rule(batch, &chain, leaving(pods).chain(from_client()).chain(add_mark(FROM_POD)));
+    // A server of UDP would answer from its tunnel's address, which no client takes for the one that it has asked.
+    let no_udp = [protocol(R0), compare(R0, &[Protocol::Udp.number()], true)];
+    let asks = leaving(pods).chain(no_udp).chain(from_client());
+    add_rule(batch, &chain, asks.chain(add_mark(FROM_POD)));
 }
 
 /// Whether a packet is from a pod to something else.
