@@ -15,8 +15,6 @@ use crate::target::own_channel;
 /// How often the screen is drawn while parts start, and afterwards.
 const DRAW_STARTING: Duration = Duration::from_millis(100);
 const DRAW_QUIET: Duration = Duration::from_secs(1);
-/// How often at most a line goes to what is not a screen.
-const LINE_PERIOD: Duration = Duration::from_secs(10);
 /// How many restarted pods are named.
 const NAMED_MAX: usize = 3;
 
@@ -86,19 +84,20 @@ impl Board {
     }
 
     /// Shows it on standard output until shutdown: redrawn in place on a terminal, else line by line.
+    ///
+    /// Only a terminal is shown how the cluster is: following every pod costs a tenth of what writing it does.
     pub(crate) async fn show(self, layout: Layout, wants_node: bool, ctx: Context) {
         let terminal = std::io::stdout().is_terminal();
         let (mut screen, mut log) = (Screen::default(), Log::default());
         let (mut parts, mut cluster) = (self.parts.subscribe(), None);
-        let mut ready = false;
+        let (following, mut ready) = (ctx.child(), false);
         while !ctx.shutdown.is_cancelled() {
             let shown = parts.borrow_and_update().clone();
             let api = shown.iter().any(|p| p.name == "API server" && is_running(p));
-            if cluster.is_none() && api {
-                cluster = follow(&layout, &ctx);
+            if cluster.is_none() && api && !following.shutdown.is_cancelled() {
+                cluster = follow(&layout, terminal, &following);
             }
             let (nodes, pods) = cluster.as_ref().map(state).unwrap_or_default();
-            let line = summary(&nodes, &pods, &shown);
             let up = shown.iter().all(is_running) && !shown.is_empty();
             let up = up && (!wants_node || nodes.iter().any(|n| n.ready));
             let now = self.clock.monotonic();
@@ -110,22 +109,22 @@ impl Board {
                     screen.keep(&[welcome(now, &layout)]);
                 }
                 if up || ready {
-                    screen.draw(std::slice::from_ref(&line));
+                    screen.draw(&[summary(&nodes, &pods, &shown)]);
                 }
             } else {
                 log.stages(&shown);
                 if up && !ready {
                     print(&format!("{}\n", welcome(now, &layout)));
-                }
-                if up || ready {
-                    log.summary(line, now);
+                    following.shutdown.cancel();
+                    cluster = None;
                 }
             }
             ready |= up;
+            let pause = if ready { DRAW_QUIET } else { DRAW_STARTING };
             tokio::select! {
                 () = ctx.shutdown.cancelled() => {}
                 changed = parts.changed() => if changed.is_err() { return },
-                () = tokio::time::sleep(if ready { DRAW_QUIET } else { DRAW_STARTING }) => {}
+                () = tokio::time::sleep(pause), if terminal || !ready => {}
             }
         }
     }
@@ -195,17 +194,19 @@ impl From<&Pod> for PodLine {
     }
 }
 
-fn follow(layout: &Layout, ctx: &Context) -> Option<Cache> {
+fn follow(layout: &Layout, with_pods: bool, ctx: &Context) -> Option<Cache> {
     // The kubeconfig is written just after the server listens: then it is tried again.
     let client = Client::new(own_channel(layout).ok()?, "ironclad");
     let pods = Select::<Pod>::all().project(&["status.phase", "status.containerStatuses"]);
     let nodes = Select::<Node>::all().project(&["status.conditions"]);
-    Some(Cache::builder(client).kind(nodes).kind(pods).start(ctx))
+    let cache = Cache::builder(client).kind(nodes);
+    Some(if with_pods { cache.kind(pods) } else { cache }.start(ctx))
 }
 
 fn state(cache: &Cache) -> (Vec<NodeLine>, Vec<PodLine>) {
     let nodes = cache.list::<Node>().iter().map(|n| NodeLine::from(n.as_ref())).collect();
-    (nodes, cache.list::<Pod>().iter().map(|p| PodLine::from(p.as_ref())).collect())
+    let pods = if cache.has("Pod") { cache.list::<Pod>() } else { Vec::new() };
+    (nodes, pods.iter().map(|p| PodLine::from(p.as_ref())).collect())
 }
 
 /// How the cluster is, in one line.
@@ -300,8 +301,6 @@ impl Screen {
 #[derive(Debug, Default)]
 struct Log {
     parts: Vec<Part>,
-    line: String,
-    at: Option<Duration>,
 }
 
 impl Log {
@@ -316,14 +315,6 @@ impl Log {
             }
         }
         self.parts = parts.to_vec();
-    }
-
-    fn summary(&mut self, line: String, now: Duration) {
-        let due = self.at.is_none_or(|at| now.saturating_sub(at) >= LINE_PERIOD);
-        if line != self.line && due {
-            print(&format!("{line}\n"));
-            (self.line, self.at) = (line, Some(now));
-        }
     }
 }
 

@@ -16,8 +16,8 @@ use client::lease::{Election, lead};
 use client::queue::Queue;
 use client::transport::Object;
 use client::{Cache, Client, Key, Recorder, Select};
-use daemon::Context;
 use daemon::tls::ClientTls;
+use daemon::{Backoff, Context};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, VolumeAttachment};
 use tokio_util::sync::CancellationToken;
@@ -31,6 +31,8 @@ use messages::{Driver, annotation};
 /// The annotation by which a CSIDriver says that no other sidecars make its calls.
 const OPT_IN: &str = "ironclad.io/csi-controller";
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
+/// Enough for a minute.
+const DESCRIBE_TRIES: usize = 18;
 /// How many objects are worked on at a time.
 const WORKERS: usize = 16;
 
@@ -74,7 +76,15 @@ pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
 async fn run(args: &Args) -> anyhow::Result<()> {
     let (client, namespace) = in_cluster(&args.account_dir)?;
     let socket = node_agent::runtime::channel(&args.csi_address);
-    let driver = describe(&socket).await;
+    // The driver starts beside us.
+    let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
+    let mut driver = describe(&socket).await;
+    for _ in 1..DESCRIBE_TRIES {
+        if driver.is_err() {
+            tokio::time::sleep(backoff.delay()).await;
+            driver = describe(&socket).await;
+        }
+    }
     let driver = driver.with_context(|| format!("ask {}", args.csi_address.display()))?;
     let name = driver.name.clone();
     ensure!(

@@ -224,7 +224,7 @@ impl Fleet {
                 "capacity": resources,
                 "allocatable": resources,
                 "addresses": [{"type": "Hostname", "address": name}],
-                "declaredFeatures": [client::fit::RESTARTS_ALL],
+                "declaredFeatures": api::features::ALL,
                 "nodeInfo": {"architecture": "amd64", "operatingSystem": "linux", "bootID": "", "machineID": "",
                     "systemUUID": "", "kernelVersion": "simulated", "osImage": "simulated",
                     "containerRuntimeVersion": "simulated://1", "kubeletVersion": "v1.36.0", "kubeProxyVersion": ""},

@@ -39,13 +39,6 @@ pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
         let client = &session.client;
         let key = Key::new(session.namespace.as_str(), name);
         let pod: Pod = client.get(&key.namespace, &key.name).await?;
-        let gates = pod.spec.as_ref().and_then(|s| s.scheduling_gates.as_deref());
-        for gate in gates.unwrap_or_default() {
-            say!(
-                "It waits behind the scheduling gate {:?}: whoever set it has to take it away.",
-                gate.name
-            );
-        }
         let question = WhyRequest { namespace: key.namespace, name: key.name };
         let text = match session.placement().why(question).await {
             Ok(reply) => reply.into_inner().text,
@@ -53,8 +46,7 @@ pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
             Err(status) if status.code() == Code::Unavailable => {
                 let mut world = World::new(Profiles::default(), Backoff::default());
                 scheduler::news::survey(client, &mut world).await.context("read the cluster")?;
-                let ask = world.snapshot.ask(&pod);
-                scheduler::why::why(&ask, &mut world.snapshot).to_string()
+                scheduler::why::why(&pod, &mut world.snapshot).to_string()
             }
             Err(status) => bail!("{}", status.message()),
         };

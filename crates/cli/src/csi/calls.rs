@@ -101,8 +101,19 @@ impl Sidecar {
         let mut request = self.driver.creation(claim, &class, self.topologies(selected))?;
         request.secrets = self.secrets(messages::secret("provisioner", claim, &class)?).await?;
         self.hold(claim, PROVISIONING).await?;
+        let wanted = request.capacity_range.map_or(0, |range| range.required_bytes);
+        let secrets = request.secrets.clone();
         let made = self.controller().create_volume(timed(request)).await?.into_inner();
-        let volume = messages::volume(claim, &class, &made.volume.context("no volume")?)?;
+        let made = made.volume.context("no volume")?;
+        if (1..wanted).contains(&made.capacity_bytes) {
+            let request = pb::DeleteVolumeRequest { volume_id: made.volume_id, secrets };
+            self.controller().delete_volume(timed(request)).await?;
+            anyhow::bail!(
+                "the driver made {} bytes of the {wanted} asked for",
+                made.capacity_bytes
+            );
+        }
+        let volume = messages::volume(claim, &class, &made)?;
         self.client.create(&volume).await?;
         let text = format!("Successfully provisioned volume {}", messages::volume_name(claim));
         self.events.record(reference(claim), "Normal", "ProvisioningSucceeded", text);

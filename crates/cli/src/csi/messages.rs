@@ -80,7 +80,11 @@ impl Driver {
             }
         }
         ensure!(!self.has_topology || !requisite.is_empty(), "no available topology found");
-        let places = pb::TopologyRequirement { preferred: requisite.clone(), requisite };
+        // Drivers take the first: it differs by claim, and is the same at each try.
+        let mut preferred = requisite.clone();
+        let first: usize = volume_name(claim).bytes().map(usize::from).sum();
+        preferred.rotate_left(first % requisite.len().max(1));
+        let places = pb::TopologyRequirement { preferred, requisite };
         // This also refuses a faulty class before the driver has made anything.
         let planned = volume(claim, class, &pb::Volume::default())?;
         let modes = spec.access_modes.iter().flatten();

@@ -66,7 +66,8 @@ pub(super) fn install(args: &Args, layout: &Layout) -> anyhow::Result<()> {
     turn.lock().context("lock the settings")?;
     let mut member = Member::open(layout)?.context("this machine has not joined")?;
     let ctx = Context::new(CancellationToken::new());
-    target::block(discover(&mut member, layout))?;
+    // It asks with the proxy's certificate, which may be what has to be renewed.
+    let discovered = target::block(discover(&mut member, layout));
     let own = addresses(args, &member)?;
     let changed = put_environment(place, &member, &own)?;
     if args.discover || args.certificates {
@@ -74,7 +75,9 @@ pub(super) fn install(args: &Args, layout: &Layout) -> anyhow::Result<()> {
         let renewed = target::block(member.renew(&ctx));
         restart(place, &OWN, changed || matches!(renewed, Ok(true)))?;
         renewed?;
+        discovered?;
     } else {
+        discovered?;
         let cluster = place.networks()?;
         node::remember_services(layout, &cluster.service_cidr)?;
         place.in_turn(put_common(place)? || changed, |daemon, owed| {
