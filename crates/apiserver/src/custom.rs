@@ -224,10 +224,10 @@ pub(crate) async fn write(
     subresource: &str,
 ) -> Result<(), ApiError> {
     let options = WriteOptions {
-        dry_run: false,
         manager: MANAGER.into(),
         manager_given: true,
         validation: FieldValidation::Ignore,
+        ..WriteOptions::default()
     };
     let body = Body { bytes: object.to_bytes().into(), format: Format::Json };
     let action = Action::Update { body, options };

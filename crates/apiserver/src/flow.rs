@@ -88,10 +88,10 @@ async fn write(api: &Api, schema: &Value, mut condition: Value) -> Result<(), Ap
     body.set_at(&["metadata", "uid"], api::meta::uid(schema));
     body.set_at(&["status", "conditions"], vec![condition]);
     let options = WriteOptions {
-        dry_run: false,
         manager: MANAGER.into(),
         manager_given: true,
         validation: FieldValidation::Ignore,
+        ..WriteOptions::default()
     };
     let body = Body { bytes: body.to_bytes().into(), format: Format::Json };
     let action = Action::Patch { kind: PatchType::Apply, body, force: true, options };

@@ -189,7 +189,13 @@ fn options(given: Option<pb::Options>) -> Result<WriteOptions, ApiError> {
     };
     let manager_given = !given.field_manager.is_empty();
     let manager = if manager_given { given.field_manager } else { "unknown".into() };
-    Ok(WriteOptions { dry_run: given.dry_run, manager, manager_given, validation })
+    Ok(WriteOptions {
+        dry_run: given.dry_run,
+        manager,
+        manager_given,
+        validation,
+        named_by_key: true,
+    })
 }
 
 fn json_body(bytes: Bytes) -> Body {

@@ -49,6 +49,8 @@ pub(crate) struct WriteOptions {
     /// Whether the manager was named by the client.
     pub(crate) manager_given: bool,
     pub(crate) validation: FieldValidation,
+    /// What is applied need not repeat its name, as it must at the REST door.
+    pub(crate) named_by_key: bool,
 }
 
 /// How a patch is written.

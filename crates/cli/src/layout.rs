@@ -123,8 +123,23 @@ impl Layout {
         }
         // The number may have been given to another program since, or to what is left of a killed one, which has no
         // program any more.
-        let program = std::fs::read_link(format!("/proc/{pid}/exe")).ok()?;
+        let Ok(program) = std::fs::read_link(format!("/proc/{pid}/exe")) else {
+            wait_for_threads(pid);
+            return None;
+        };
         let name = program.file_name()?.to_str()?;
         name.starts_with("ironclad").then_some(nix::unistd::Pid::from_raw(pid))
+    }
+}
+
+/// A killed process of ours has its ports and locks until its last thread is gone, which may be waiting for the disk. Waits ten seconds at most.
+fn wait_for_threads(pid: i32) {
+    let is_dying = || {
+        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+        status.starts_with("Name:\tironclad")
+            && !(status.contains("State:\tZ") && status.contains("Threads:\t1\n"))
+    };
+    for _ in (0..1000).take_while(|_| is_dying()) {
+        std::thread::sleep(std::time::Duration::from_millis(10));
     }
 }

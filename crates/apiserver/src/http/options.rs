@@ -75,7 +75,13 @@ pub(crate) fn write(parts: &Parts, query: &Query) -> Result<WriteOptions, ApiErr
     let manager =
         if manager_given { given } else { agent.split('/').next().unwrap_or("").to_owned() };
     let manager = if manager.is_empty() { "unknown".to_owned() } else { manager };
-    Ok(WriteOptions { dry_run: !dry_run.is_empty(), manager, manager_given, validation })
+    Ok(WriteOptions {
+        dry_run: !dry_run.is_empty(),
+        manager,
+        manager_given,
+        validation,
+        named_by_key: false,
+    })
 }
 
 /// Deletion options come in the body, or in the query where there is none.

@@ -222,7 +222,7 @@ impl Api {
             };
             let merged = api::patch::apply::apply(old, &patch, resource, writer, force)?;
             let mut object = as_its_kind(merged, &patch, request)?;
-            if api::meta::name(&object).is_empty() {
+            if api::meta::name(&object).is_empty() && !options.named_by_key {
                 return Err(nameless(request));
             }
             let namespace = if resource.namespaced { request.namespace.as_str() } else { "" };
