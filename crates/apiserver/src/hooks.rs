@@ -191,19 +191,14 @@ pub(crate) fn chooses(resource: &Resource) -> bool {
     resource.group.is_empty() && resource.plural == "services"
 }
 
-/// What a write of this object claims, after filling in what was chosen for it.
-pub(crate) async fn on_write(
+/// Fills in what is chosen for an object; returns what its write has to claim for that.
+pub(crate) fn choose(
     api: &Api,
     resource: &Resource,
     object: &mut Value,
     old: Option<&Value>,
 ) -> Result<Claims, ApiError> {
-    let mut claims = match (resource.group.as_ref(), resource.plural.as_ref()) {
-        ("", "services") => Box::pin(service::claim(api, object, old)).await?,
-        _ => Claims::default(),
-    };
-    crate::admission::quota::claim(api, resource, object, old, &mut claims)?;
-    Ok(claims)
+    if chooses(resource) { service::claim(api, object, old) } else { Ok(Claims::default()) }
 }
 
 /// What the deletion of this object gives back.

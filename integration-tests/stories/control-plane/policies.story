@@ -44,3 +44,13 @@ soon as eve $policy {metadata: {name: e}, spec: {$secrets, validations: [{expres
 as eve $policy {metadata: {name: f}, spec: {$secrets, $maps, validations: [{expression: "true"}]}} -> 422
 $policy {metadata: {name: f}, spec: {$secrets, $maps, validations: [{expression: "true"}]}}
 as eve $bind {metadata: {name: f}, spec: {policyName: f, $deny: $ns}}}, paramRef: {name: a, parameterNotFoundAction: Deny}}} -> 422
+
+## A policy sees the address and the ports that a Service is given
+$policy {metadata: {name: chosen}, spec: {matchConstraints: {resourceRules: [{$rule, resources: [services]}]},
+  validations: [{expression: "object.spec.clusterIP != '' && object.spec.ipFamilies == ['IPv4']"},
+  {expression: "object.spec.ports.all(p, !has(p.nodePort))", message: no node ports}]}}
+$bind {metadata: {name: chosen}, spec: {policyName: chosen, $deny: $ns}}}}}
+soon POST services?dryRun=All {metadata: {name: a}, spec: {type: NodePort, ports: [{port: 80}]}} -> 422 {message: "~no node ports"}
+POST services {metadata: {name: a}, spec: {type: NodePort, ports: [{port: 80}]}} -> 422 {message: "~no node ports"}
+POST services {metadata: {name: a}, spec: {ports: [{port: 80}]}} -> 201
+PATCH services/a {spec: {type: NodePort}} -> 422 {message: "~no node ports"}

@@ -191,7 +191,7 @@ fn node_ports(service: &Value) -> Vec<i64> {
 }
 
 /// Chooses what the service leaves open and claims it; gives back what it no longer has.
-pub(crate) async fn claim(
+pub(crate) fn claim(
     api: &Api,
     service: &mut Value,
     old: Option<&Value>,

@@ -6,9 +6,9 @@ use api::object::Value;
 use api::patch::apply::Writer;
 use api::strategy::{self, Birth};
 
-use super::commit::Committed;
+use super::commit::{Claims, Committed};
 use super::{Api, decode};
-use crate::admission;
+use crate::admission::{self, quota};
 use crate::hooks;
 use crate::request::{Body, Outcome, Request, WriteOptions};
 use crate::storage::entry::Entry;
@@ -65,17 +65,17 @@ impl Api {
         for _ in 0..GENERATE_TRIES {
             // Only a name that was made up is worth another try.
             let new = if generated { object.clone() } else { std::mem::take(&mut object) };
-            let candidate = self.prepare(request, new, track).await?;
+            let mut candidate = self.prepare(request, new, track).await?;
             if dry_run {
+                // Shows what it would get; nothing is claimed.
+                let mut claims = self.admit_new(request, &mut candidate).await?;
                 if self.exists(resource, &candidate).await? {
                     return Err(taken(resource, &candidate, None));
                 }
-                // Shows what it would get; nothing is claimed.
-                let mut shown = candidate;
-                hooks::on_write(self, resource, &mut shown, None).await?;
-                return Ok(self.ready(resource, shown).await?.entry(0));
+                quota::claim(self, resource, &candidate, None, &mut claims)?;
+                return Ok(self.ready(resource, candidate).await?.entry(0));
             }
-            match self.store_new(resource, candidate).await {
+            match self.store_new(request, candidate).await {
                 Err(ApiError::GeneratedNameTaken { .. }) if generated => {}
                 done => return done,
             }
@@ -88,17 +88,31 @@ impl Api {
         Ok(self.find(resource, namespace, name).await?.is_some())
     }
 
-    /// Stores a checked new object with its claims.
+    /// Chooses what a valid new object leaves open, and shows it so to those who may refuse it; returns its claims.
+    async fn admit_new(&self, request: &Request, object: &mut Value) -> Result<Claims, ApiError> {
+        let resource = &request.resource;
+        let claims = hooks::choose(self, resource, object, None)?;
+        let mut review = admission::Review { api: self, request, resource, object, old: None };
+        admission::validate(&mut review).await?;
+        Ok(claims)
+    }
+
+    /// Stores a valid new object with its claims, if it is admitted.
     async fn store_new(
         &self,
-        resource: &Resource,
+        request: &Request,
         mut object: Value,
     ) -> Result<std::sync::Arc<Entry>, ApiError> {
+        let resource = &request.resource;
         // As it was before anything was chosen for it.
         let blank = (hooks::chooses(resource) || resource.form.is_some()).then(|| object.clone());
         let mut turn = None;
-        for _ in 0..CLAIM_TRIES {
-            let claims = hooks::on_write(self, resource, &mut object, None).await?;
+        for attempt in 0..CLAIM_TRIES {
+            let mut claims = match attempt == 0 || hooks::chooses(resource) {
+                true => self.admit_new(request, &mut object).await?,
+                false => Claims::default(),
+            };
+            quota::claim(self, resource, &object, None, &mut claims)?;
             let ready = self.ready(resource, object).await?;
             match self.put(resource, &ready, 0, claims).await? {
                 Committed::Done(entry) => return Ok(entry),
@@ -118,7 +132,7 @@ impl Api {
         Err(ApiError::Internal("could not claim what the object needs; try again".into()))
     }
 
-    /// Everything between the body and the transaction.
+    /// Makes a whole and valid object of the body.
     async fn prepare(
         &self,
         request: &Request,
@@ -157,7 +171,6 @@ impl Api {
             self.specs.remember(resource, review.object);
         }
         request.warnings.add(warnings);
-        admission::validate(&mut review).await?;
         Ok(object)
     }
 }

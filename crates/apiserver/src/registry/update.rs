@@ -9,10 +9,10 @@ use api::object::Value;
 use api::strategy;
 use parking_lot::Mutex;
 
-use super::commit::Committed;
+use super::commit::{Claims, Committed};
 use super::create::Track;
 use super::{Api, decode};
-use crate::admission;
+use crate::admission::{self, quota};
 use crate::hooks;
 use crate::request::{Body, FieldValidation, Format, Outcome, PatchType, Request, WriteOptions};
 use crate::storage::entry::Entry;
@@ -280,7 +280,7 @@ impl Api {
                 }
                 decided => decided?,
             };
-            let Decided { mut object, pinned } = decided;
+            let Decided { object, pinned, mut claims } = decided;
             let (Some(entry), Some(old)) = (&current.clone(), old) else {
                 match Box::pin(self.insert_instead(request, object, track, dry_run)).await {
                     // Somebody else was faster: now there is something to change.
@@ -301,10 +301,10 @@ impl Api {
                 }
                 Committed::Done(entry.clone())
             } else if dry_run {
-                hooks::on_write(self, resource, &mut object, Some(&old)).await?;
+                quota::claim(self, resource, &object, Some(&old), &mut claims)?;
                 Committed::Done(self.ready(resource, object).await?.entry(entry.revision))
             } else {
-                self.swap(resource, object, old, entry).await?
+                self.swap(resource, object, old, entry, claims).await?
             };
             match committed {
                 Committed::Done(entry) => {
@@ -332,6 +332,7 @@ impl Api {
         mut object: Value,
         old: Value,
         entry: &Arc<Entry>,
+        mut claims: Claims,
     ) -> Result<Committed, ApiError> {
         object.remove_at(&["metadata", "resourceVersion"]);
         if super::delete::released(resource, &object) {
@@ -339,7 +340,7 @@ impl Api {
             // The answer shows the object as this write left it.
             return self.remove(self.ready(resource, object).await?, entry, claims).await;
         }
-        let claims = hooks::on_write(self, resource, &mut object, Some(&old)).await?;
+        quota::claim(self, resource, &object, Some(&old), &mut claims)?;
         drop(old);
         self.put(resource, &self.ready(resource, object).await?, entry.revision, claims).await
     }
@@ -371,7 +372,9 @@ impl Api {
     ) -> Result<Decided, ApiError> {
         let resource = &request.resource;
         let Change { mut object, pinned } = change(old)?;
-        let Some(old) = old else { return Ok(Decided { object, pinned }) };
+        let Some(old) = old else {
+            return Ok(Decided { object, pinned, claims: Claims::default() });
+        };
         if pinned && api::meta::resource_version(&object) != api::meta::resource_version(old) {
             return Err(ApiError::modified(resource.resource_name(), &request.name));
         }
@@ -409,14 +412,20 @@ impl Api {
             return Err(ApiError::invalid(group, &resource.kind, &request.name, errors));
         }
         request.warnings.add(api::rules::warnings(resource, review.object, Some(old)));
+        let claims = match super::delete::released(resource, review.object) {
+            true => Claims::default(),
+            false => hooks::choose(self, resource, review.object, Some(old))?,
+        };
         admission::validate(&mut review).await?;
-        Ok(Decided { object, pinned })
+        Ok(Decided { object, pinned, claims })
     }
 }
 
 struct Decided {
     object: Value,
     pinned: bool,
+    /// What was chosen for it.
+    claims: Claims,
 }
 
 /// Whether a write would change nothing. The record of owners keeps its times then.
