@@ -36,6 +36,7 @@ use body::Room;
 use path::{ResourcePath, Target};
 pub(crate) use proxy::forward;
 use query::Query;
+pub(crate) use watch::Chunks;
 
 pub(crate) type HttpResponse = Response<HttpBody>;
 

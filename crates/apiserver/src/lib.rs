@@ -143,6 +143,7 @@ async fn connect(
         specs: registry::specs::Specs::default(),
         metrics: metrics::Metrics::new(&ctx.metrics),
         bodies: http::Bodies::default(),
+        chunks: http::Chunks::default(),
         documents: registry::documents::Documents::default(),
         readings: registry::usage::Readings::default(),
         aggregate: aggregate::Aggregate::default(),

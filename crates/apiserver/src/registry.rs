@@ -58,6 +58,7 @@ pub(crate) struct Api {
     pub(crate) specs: specs::Specs,
     pub(crate) metrics: crate::metrics::Metrics,
     pub(crate) bodies: crate::http::Bodies,
+    pub(crate) chunks: crate::http::Chunks,
     pub(crate) documents: documents::Documents,
     pub(crate) readings: usage::Readings,
     pub(crate) aggregate: crate::aggregate::Aggregate,

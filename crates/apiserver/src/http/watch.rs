@@ -13,6 +13,7 @@ use http::StatusCode;
 use http::request::Parts;
 use http_body::Frame;
 use http_body_util::StreamBody;
+use parking_lot::Mutex;
 use tokio::time::{Interval, Sleep};
 use tokio_tungstenite::tungstenite::Message;
 
@@ -122,6 +123,32 @@ impl Live {
     }
 }
 
+/// The chunks that were put together last. Watchers that are woken by the same writes send the same bytes, and one copy of them
+/// stays in the processor's cache.
+#[derive(Debug, Default)]
+pub(crate) struct Chunks([Mutex<Option<Chunk>>; 8]);
+
+type Chunk = (Format, Vec<Event>, Bytes);
+
+impl Chunks {
+    fn slot(&self, events: &[Event]) -> &Mutex<Option<Chunk>> {
+        let [low, ..] = events.first().map_or(0, |first| first.entry.revision).to_le_bytes();
+        &self.0[usize::from(low) % self.0.len()]
+    }
+
+    fn find(&self, format: Format, events: &[Event]) -> Option<Bytes> {
+        let slot = self.slot(events).lock();
+        let (_, of, bytes) = slot.as_ref().filter(|(of, ..)| *of == format)?;
+        let same = |(a, b): (&Event, &Event)| a.kind == b.kind && Arc::ptr_eq(&a.entry, &b.entry);
+        (of.len() == events.len() && of.iter().zip(events).all(same)).then(|| bytes.clone())
+    }
+
+    fn keep(&self, format: Format, events: Vec<Event>, bytes: Bytes) {
+        let slot = self.slot(&events);
+        *slot.lock() = Some((format, events, bytes));
+    }
+}
+
 struct Encoder {
     api: Arc<Api>,
     accepted: Accepted,
@@ -143,10 +170,19 @@ impl Encoder {
             bytes += event.entry.bytes.len() + FRAME_BYTES;
             events.push(event);
         }
+        let is_shared = self.accepted.form == Form::Plain && failure.is_none() && events.len() > 1;
+        let format = self.accepted.format;
+        if is_shared && let Some(chunk) = self.api.chunks.find(format, &events) {
+            return (chunk, false);
+        }
         let mut out = BytesMut::with_capacity(bytes);
         events.iter().for_each(|event| self.event(watcher, event, &mut out));
         out.extend(failure.iter().map(|error| self.error(error)));
-        (out.freeze(), failure.is_some())
+        let chunk = out.freeze();
+        if is_shared {
+            self.api.chunks.keep(format, events, chunk.clone());
+        }
+        (chunk, failure.is_some())
     }
 
     fn chunk(&mut self, watcher: &Watcher, event: Event) -> Bytes {
@@ -206,5 +242,27 @@ impl Encoder {
         status.write_to(&mut out);
         out.extend_from_slice(b"}\n");
         out.into()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::entry::Entry;
+
+    #[test]
+    fn a_chunk_is_shared_only_by_those_who_would_send_the_same() {
+        let event =
+            |kind, entry: &Arc<Entry>| Event { kind, entry: entry.clone(), initial_end: false };
+        let [a, b, other_b] = [1, 2, 2].map(|revision| Entry::new(b"{}", revision));
+        let events = [event(EventKind::Added, &a), event(EventKind::Modified, &b)];
+        let chunks = Chunks::default();
+        chunks.keep(Format::Json, events.to_vec(), "both".into());
+        assert_eq!(chunks.find(Format::Json, &events), Some("both".into()));
+        assert_eq!(chunks.find(Format::Protobuf, &events), None);
+        assert_eq!(chunks.find(Format::Json, &events[..1]), None);
+        for second in [event(EventKind::Added, &b), event(EventKind::Modified, &other_b)] {
+            assert_eq!(chunks.find(Format::Json, &[events[0].clone(), second]), None);
+        }
     }
 }
