@@ -302,12 +302,14 @@ fn start(
     let (to_apply, jobs) = sync_channel(ROUNDS_MAX);
     let (to_archive, kept) = sync_channel(ROUNDS_MAX);
     let (to_snapshot, wanted) = sync_channel(1);
-    let e = engine.clone();
+    let applying = Arc::new(threads::Applying::default());
+    let (e, a) = (engine.clone(), applying.clone());
     thread(ctx, "log", move || {
-        threads::log_thread(&e, replica, incarnation, &asked, &to_apply, &mut |m| peers.send(m))
+        let to_apply = (&to_apply, &*a);
+        threads::log_thread(&e, replica, incarnation, &asked, to_apply, &mut |m| peers.send(m))
     });
     let e = engine.clone();
-    thread(ctx, "apply", move || threads::apply_thread(&e, &jobs, &to_archive));
+    thread(ctx, "apply", move || threads::apply_thread(&e, (&jobs, &applying), &to_archive));
     let e = engine.clone();
     thread(ctx, "archive", move || threads::archive_thread(&e, &kept, &to_snapshot));
     let e = engine.clone();

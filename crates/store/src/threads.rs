@@ -6,12 +6,13 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender};
 use std::time::Duration;
 
 use anyhow::Context as _;
 use daemon::SystemDisk;
+use parking_lot::Mutex;
 
 use crate::applied::{Applied, Round};
 use crate::auth::Sessions;
@@ -46,6 +47,48 @@ pub enum Job {
     Turns(Vec<Turn>),
     /// Have a snapshot made.
     Snapshot,
+}
+
+/// What the log thread knows of the apply thread, to do a lone write in its place: waking it takes longer than applying one.
+#[derive(Debug, Default)]
+pub struct Applying {
+    /// Jobs that were handed over and are not done.
+    jobs: AtomicUsize,
+    /// What is applied and not yet with the archive. While there is some, the apply thread looks at it now and then.
+    unkept: Mutex<Option<Box<Round>>>,
+}
+
+impl Applying {
+    /// Does a job at once if it is a lone write and nothing is before it, else hands it over.
+    fn give(&self, engine: &Engine, jobs: &SyncSender<Job>, job: Job) -> anyhow::Result<()> {
+        // Among others the log thread must not wait for readers of the state: it keeps up the heartbeat.
+        let is_free =
+            engine.alone.load(Ordering::Acquire) && self.jobs.load(Ordering::Acquire) == 0;
+        match job {
+            Job::Apply(entries) if is_free && entries.len() == 1 => {
+                if let Some(unkept) = self.unkept.lock().as_mut().filter(|round| !round.is_large())
+                {
+                    unkept.merge(*apply(engine, entries)?);
+                    return Ok(());
+                }
+                self.hand(jobs, Job::Apply(entries))
+            }
+            job => self.hand(jobs, job),
+        }
+    }
+
+    fn hand(&self, jobs: &SyncSender<Job>, job: Job) -> anyhow::Result<()> {
+        self.jobs.fetch_add(1, Ordering::AcqRel);
+        Ok(jobs.send(job)?)
+    }
+
+    /// Adds a round to what is not yet with the archive.
+    fn add(&self, round: Box<Round>) {
+        match &mut *self.unkept.lock() {
+            Some(before) => before.merge(*round),
+            none => *none = Some(round),
+        }
+    }
 }
 
 /// What the apply thread hands to the archive thread.
@@ -144,7 +187,7 @@ pub fn log_thread(
     mut replica: Replica,
     incarnation: u64,
     asks: &Receiver<Ask>,
-    jobs: &SyncSender<Job>,
+    (jobs, applying): (&SyncSender<Job>, &Applying),
     send: &mut dyn FnMut(Outgoing),
 ) -> anyhow::Result<()> {
     let mut desk = Desk { next: incarnation, waiters: BTreeMap::new() };
@@ -153,7 +196,7 @@ pub fn log_thread(
     loop {
         let output = replica.step(inputs.drain(..), send)?;
         tell(engine, &replica, &output);
-        hand_over(output, &mut desk, jobs)?;
+        hand_over(output, &mut desk, |job| applying.give(engine, jobs, job))?;
         if replica.is_removed() {
             anyhow::bail!("this member was removed from the cluster; its data can be deleted");
         }
@@ -198,12 +241,16 @@ fn tell(engine: &Engine, replica: &Replica, output: &Output) {
     engine.alone.store(node.is_alone(), Ordering::Release);
 }
 
-fn hand_over(output: Output, desk: &mut Desk, jobs: &SyncSender<Job>) -> anyhow::Result<()> {
+fn hand_over(
+    output: Output,
+    desk: &mut Desk,
+    give: impl Fn(Job) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
     for (ticket, refusal) in output.lost {
         desk.refuse(ticket, refusal);
     }
     for work in output.work {
-        jobs.send(match work {
+        give(match work {
             Work::Apply(entries) => {
                 let mut answer = |c: &Committed| c.ticket.and_then(|ticket| desk.answer(ticket));
                 Job::Apply(
@@ -215,10 +262,10 @@ fn hand_over(output: Output, desk: &mut Desk, jobs: &SyncSender<Job>) -> anyhow:
     }
     let turns: Vec<Turn> = output.reads.iter().filter_map(|ticket| desk.turn(*ticket)).collect();
     if !turns.is_empty() {
-        jobs.send(Job::Turns(turns))?;
+        give(Job::Turns(turns))?;
     }
     if output.wants_snapshot {
-        jobs.send(Job::Snapshot)?;
+        give(Job::Snapshot)?;
     }
     Ok(())
 }
@@ -229,41 +276,44 @@ fn hand_over(output: Output, desk: &mut Desk, jobs: &SyncSender<Job>) -> anyhow:
 /// When a committed entry cannot be read: this member cannot go on.
 pub fn apply_thread(
     engine: &Engine,
-    jobs: &Receiver<Job>,
+    (jobs, applying): (&Receiver<Job>, &Applying),
     archive: &SyncSender<Keep>,
 ) -> anyhow::Result<()> {
-    let mut unkept: Option<Box<Round>> = None;
+    let keep = |is_due: &dyn Fn(&Round) -> bool| {
+        let round = applying.unkept.lock().take_if(|round| is_due(round));
+        round.map_or(Ok(()), |round| archive.send(Keep::Round(round)))
+    };
     loop {
-        let mut job = match &unkept {
+        let reached = applying.unkept.lock().as_ref().map(|round| round.mark);
+        let job = match reached {
             None => jobs.recv().map_err(RecvTimeoutError::from),
             Some(_) => jobs.recv_timeout(KEEP_PAUSE),
         };
-        let enough = match job {
-            Ok(Job::Apply(ref mut entries)) => {
-                let mut round = apply(engine, std::mem::take(entries))?;
-                if let Some(mut before) = unkept.take() {
-                    before.merge(*round);
-                    round = before;
-                }
-                unkept.insert(round).is_large()
+        match job {
+            Ok(Job::Apply(entries)) => {
+                applying.add(apply(engine, entries)?);
+                keep(&Round::is_large)?;
             }
             Ok(Job::Turns(turns)) => {
                 for turn in turns {
                     let _gone = turn.send(Ok(()));
                 }
+            }
+            Ok(Job::Install(mark)) => {
+                keep(&|_| true)?;
+                install(engine, mark, archive)?;
+            }
+            Ok(Job::Snapshot) => {
+                keep(&|_| true)?;
+                archive.send(Keep::Snapshot)?;
+            }
+            Err(RecvTimeoutError::Timeout) => {
+                keep(&|round| Some(round.mark) == reached)?;
                 continue;
             }
-            _ => true,
-        };
-        if let Some(round) = unkept.take_if(|_| enough) {
-            archive.send(Keep::Round(round))?;
+            Err(RecvTimeoutError::Disconnected) => return Ok(keep(&|_| true)?),
         }
-        match job {
-            Ok(Job::Install(mark)) => install(engine, mark, archive)?,
-            Ok(Job::Snapshot) => archive.send(Keep::Snapshot)?,
-            Err(RecvTimeoutError::Disconnected) => return Ok(()),
-            Ok(Job::Apply(_) | Job::Turns(_)) | Err(RecvTimeoutError::Timeout) => {}
-        }
+        applying.jobs.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
