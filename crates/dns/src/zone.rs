@@ -140,6 +140,8 @@ pub struct Zone {
     domain: String,
     nodes: HashMap<String, Node>,
     owned: HashMap<Owner, Vec<(String, Option<Data>)>>,
+    /// The ready endpoints without a host name, by their Service's name. Few ask for these, so they get no records.
+    nameless: HashMap<String, Box<[IpAddr]>>,
     serial: u32,
 }
 
@@ -148,7 +150,8 @@ impl Zone {
     #[must_use]
     pub fn new(domain: &str) -> Self {
         let domain = domain.trim_end_matches('.').to_ascii_lowercase();
-        let mut zone = Self { domain, nodes: HashMap::new(), owned: HashMap::new(), serial: 0 };
+        let (nodes, owned, nameless) = Default::default();
+        let mut zone = Self { domain, nodes, owned, nameless, serial: 0 };
         let own = vec![
             (zone.domain.clone(), Some(Data::Soa)),
             (zone.domain.clone(), Some(Data::Ns(zone.server()))),
@@ -186,6 +189,14 @@ impl Zone {
     ) {
         let records = service.map(|s| records(namespace, name, s, slices, &self.domain));
         self.replace((namespace.to_owned(), name.to_owned()), records.unwrap_or_default());
+        let own = format!("{name}.{namespace}.svc.{}", self.domain);
+        let endpoints = slices.iter().flat_map(|slice| slice.endpoints.iter().flatten());
+        let nameless = endpoints.filter(|e| ready(e) && e.hostname.is_none());
+        let addresses: Box<[IpAddr]> = nameless.filter_map(first_address).collect();
+        match service.is_some() && !addresses.is_empty() {
+            true => self.nameless.insert(own, addresses),
+            false => self.nameless.remove(&own),
+        };
     }
 
     /// Says whether a namespace exists; its names then exist as well, even without Services.
@@ -260,14 +271,16 @@ impl Zone {
         if let Some(node) = self.nodes.get(name) {
             return Some(node.data.clone());
         }
-        // A pod's address as a name needs no pod: it says nothing but itself.
         let (label, above) = name.split_once('.')?;
         let (_, kind) = above.split_once('.')?;
+        // A pod's address as a name needs no pod: it says nothing but itself.
         let is_pod = kind.strip_prefix("pod.").is_some_and(|domain| domain == self.domain);
-        if !is_pod || !self.nodes.contains_key(above) {
+        let endpoints = self.nameless.get(above);
+        if (!is_pod && endpoints.is_none()) || !self.nodes.contains_key(above) {
             return None;
         }
-        Some(vec![dashed(label)?])
+        let ip = dashed(label).filter(|ip| endpoints.is_none_or(|all| all.contains(ip)))?;
+        Some(vec![address(ip)])
     }
 }
 
@@ -327,11 +340,8 @@ fn addresses(zone: &Zone, answers: &[Record]) -> Vec<Record> {
 }
 
 /// Reads `10-244-0-5`, or an IPv6 address with dashes for colons.
-fn dashed(label: &str) -> Option<Data> {
-    if let Ok(address) = label.replace('-', ".").parse() {
-        return Some(Data::A(address));
-    }
-    label.replace('-', ":").parse().ok().map(Data::Aaaa)
+fn dashed(label: &str) -> Option<IpAddr> {
+    [".", ":"].iter().find_map(|between| label.replace('-', between).parse().ok())
 }
 
 fn address(address: IpAddr) -> Data {
@@ -415,6 +425,10 @@ fn ready(endpoint: &Endpoint) -> bool {
     endpoint.conditions.as_ref().and_then(|c| c.ready).unwrap_or(true)
 }
 
+fn first_address(endpoint: &Endpoint) -> Option<IpAddr> {
+    endpoint.addresses.first()?.parse().ok()
+}
+
 /// What ready endpoints bring; only their host names unless the Service is `headless`.
 fn of_endpoints(
     own: &str,
@@ -425,8 +439,7 @@ fn of_endpoints(
     for slice in slices {
         let all = slice.endpoints.iter().flatten();
         for endpoint in all.filter(|e| ready(e) && (headless || e.hostname.is_some())) {
-            let ip = endpoint.addresses.first().and_then(|a| a.parse::<IpAddr>().ok());
-            let Some(ip) = ip else { continue };
+            let Some(ip) = first_address(endpoint) else { continue };
             let hostname = endpoint.hostname.as_deref().filter(|name| !name.is_empty());
             let label = hostname
                 .map_or_else(|| ip.to_string().replace(['.', ':'], "-"), str::to_ascii_lowercase);
@@ -472,7 +485,8 @@ mod tests {
         zone.set_namespace("ns", true);
         let web = service(json!({"clusterIP": "10.96.0.9", "clusterIPs": ["10.96.0.9", "fd00::9"],
             "ports": [{"name": "http", "port": 80}, {"port": 81}]}));
-        zone.set_service("ns", "web", Some(&web), &[]);
+        let pods = slice("IPv4", json!([{"addresses": ["10.244.1.2"]}]));
+        zone.set_service("ns", "web", Some(&web), &[&pods]);
         let db = service(json!({"clusterIP": "None", "ports": [{"name": "http", "port": 80}]}));
         let four = slice(
             "IPv4",
@@ -535,6 +549,8 @@ mod tests {
             ("_tcp.web.ns.svc.cluster.local", Wanted::Srv, "nothing of the kind"),
             ("_https._tcp.web.ns.svc.cluster.local", Wanted::Srv, "no such name"),
             ("9.0.96.10.in-addr.arpa", Wanted::Ptr, "PTR web.ns.svc.cluster.local"),
+            ("10-244-1-2.web.ns.svc.cluster.local", Wanted::A, "A 10.244.1.2"),
+            ("10-244-1-3.web.ns.svc.cluster.local", Wanted::A, "no such name"),
             ("db.ns.svc.cluster.local", Wanted::A, "A 10.244.0.5, A 10.244.0.6"),
             ("db-0.db.ns.svc.cluster.local", Wanted::A, "A 10.244.0.5"),
             ("db-0.db.ns.svc.cluster.local", Wanted::Aaaa, "AAAA fd00:244::5"),
@@ -580,7 +596,7 @@ mod tests {
         zone.set_namespace("ns", false);
         assert_eq!(ask(&zone, "svc.cluster.local", Wanted::A), "no such name");
         assert_eq!(zone.nodes.len(), Zone::new("cluster.local").nodes.len());
-        assert_eq!(zone.owned.len(), 1);
+        assert_eq!((zone.owned.len(), zone.nameless.len()), (1, 0));
     }
 
     #[test]
