@@ -1,5 +1,10 @@
 # Every command a developer or CI runs.
 
+target := env("CARGO_TARGET_DIR", "target")
+# What benchmarks of a control plane start. Benchmarks name no package: cargo would choose other features, and build all anew.
+control_plane := "--bin ironclad-pki --bin ironclad-store --bin ironclad-apiserver"
+workloads := control_plane + " --bin ironclad-scheduler --bin ironclad-controller-manager --bin ironclad --bench workloads"
+
 # list them
 default:
     @just --list
@@ -69,13 +74,13 @@ down:
 lab-netns what="up" machines="2":
     cargo build --profile quick --bin ironclad
     RUSTFLAGS="-C target-feature=+crt-static" cargo build --release --target "$(uname -m)-unknown-linux-gnu" -p ironclad-pause -p ironclad-demo
-    deploy/lab-netns.sh {{what}} {{machines}} "${CARGO_TARGET_DIR:-target}/quick/ironclad"
+    deploy/lab-netns.sh {{what}} {{machines}} "{{target}}/quick/ironclad"
 
 # a cluster of six machines as containers of Docker (docs/lab.md); `just lab-compose down` removes it
 lab-compose what="up":
     [ {{what}} = down ] || cargo build --profile quick --bin ironclad
     [ {{what}} = down ] || RUSTFLAGS="-C target-feature=+crt-static" cargo build --release --target "$(uname -m)-unknown-linux-gnu" -p ironclad-pause -p ironclad-demo
-    deploy/lab-compose.sh {{what}} "${CARGO_TARGET_DIR:-target}/quick/ironclad"
+    deploy/lab-compose.sh {{what}} "{{target}}/quick/ironclad"
 
 # Debian in an emulated machine: the services of `ironclad install` come up, and are upgraded while pods run (needs root; minutes)
 boot-systemd:
@@ -89,7 +94,7 @@ cold-code:
     bash -c 'source deploy/packages.sh && install_missing valgrind "${NODE_PACKAGES[@]}"'
     CARGO_PROFILE_RELEASE_STRIP=none cargo build --release --workspace --bin ironclad --bin ironclad-node-agent
     RUSTFLAGS="-C target-feature=+crt-static" cargo build --release --target "$(uname -m)-unknown-linux-gnu" -p ironclad-pause -p ironclad-demo
-    deploy/cold-code.sh "${CARGO_TARGET_DIR:-target}/release" "${CARGO_TARGET_DIR:-target}/$(uname -m)-unknown-linux-gnu/release"
+    deploy/cold-code.sh "{{target}}/release" "{{target}}/$(uname -m)-unknown-linux-gnu/release"
 
 # write the reference pages and the cases that tests compare with the code
 bless:
@@ -114,70 +119,71 @@ chaos seed="1" seconds="0":
     SEED={{seed}} SECONDS={{seconds}} cargo test -p integration-tests --test daemons store_chaos
 
 # one fuzz target for ten minutes, from the corpus that is kept; what it finds worth keeping goes there
-fuzz target seconds="600":
+fuzz name seconds="600":
     FUZZ_UNPACK=$PWD/target/corpus cargo test -p integration-tests --test fuzz every_target
-    cd fuzz && RUSTC_BOOTSTRAP=1 CARGO_TARGET_DIR=../target/fuzz cargo fuzz run -s none {{target}} ../target/corpus/{{target}} -- -max_total_time={{seconds}}
-    mkdir -p target/corpus-small/{{target}}
-    cd fuzz && RUSTC_BOOTSTRAP=1 CARGO_TARGET_DIR=../target/fuzz cargo fuzz run -s none {{target}} -- -merge=1 ../target/corpus-small/{{target}} ../target/corpus/{{target}}
+    cd fuzz && RUSTC_BOOTSTRAP=1 CARGO_TARGET_DIR=../target/fuzz cargo fuzz run -s none {{name}} ../target/corpus/{{name}} -- -max_total_time={{seconds}}
+    mkdir -p target/corpus-small/{{name}}
+    cd fuzz && RUSTC_BOOTSTRAP=1 CARGO_TARGET_DIR=../target/fuzz cargo fuzz run -s none {{name}} -- -merge=1 ../target/corpus-small/{{name}} ../target/corpus/{{name}}
     FUZZ_PACK=$PWD/target/corpus-small cargo test -p integration-tests --test fuzz every_target
 
 # the store beside Debian's etcd: one and three members, memory, start and disk (half an hour); the figures of docs/benchmarks.md
 bench-store seconds="5":
-    cargo build --release -p ironclad-store --bins --examples
-    crates/store/examples/bench.sh target/release {{seconds}}
+    cargo build --release --bin ironclad-store --example load
+    crates/store/examples/bench.sh "{{target}}/release" {{seconds}}
 
 # the API server on the store, over TLS and HTTP/2, durable (five minutes); the figures of docs/benchmarks.md; with KUBERNETES_BIN, where kube-apiserver and etcd are, the same of these
 bench-apiserver seconds="5" objects="10000":
-    cargo build --release -p ironclad-apiserver -p ironclad-store -p ironclad-auth --bins --examples
-    crates/apiserver/examples/bench.sh target/release {{seconds}} {{objects}}
+    cargo build --release {{control_plane}} --example load_api
+    crates/apiserver/examples/bench.sh "{{target}}/release" {{seconds}} {{objects}}
 
 # our API server's answers beside Kubernetes', for every field of the kinds named (all: half an hour); KUBERNETES_BIN is where kube-apiserver and etcd are
 compare *kinds:
     cargo build -p ironclad
-    integration-tests/compare/run.sh "${CARGO_TARGET_DIR:-target}/debug/ironclad" {{kinds}}
+    integration-tests/compare/run.sh "{{target}}/debug/ironclad" {{kinds}}
 
 # the stories of a control plane, told to Kubernetes' own programs in KUBERNETES_BIN (needs root)
 compare-stories name="":
     cargo build --workspace --bins --tests
-    integration-tests/compare/stories.sh "${CARGO_TARGET_DIR:-target}/debug" {{name}}
+    integration-tests/compare/stories.sh "{{target}}/debug" {{name}}
 
 # records where kube-scheduler, which is in KUBERNETES_BIN, puts random pods and how it scores the nodes: ours is tested against that
 record-placements:
     cargo build -p ironclad
-    integration-tests/compare/placements.py "${CARGO_TARGET_DIR:-target}/debug/ironclad" >crates/scheduler/tests/recorded.jsonl
+    integration-tests/compare/placements.py "{{target}}/debug/ironclad" >crates/scheduler/tests/recorded.jsonl
 
 # the proxy with up to ten thousand Services: time to rules, connections lost (needs root); the figures of docs/benchmarks.md; with KUBERNETES_BIN, where kube-proxy is, the same of that
 bench-proxy:
-    cargo build --release -p ironclad -p ironclad-apiserver -p ironclad-store -p ironclad-proxy -p ironclad-dns -p ironclad-auth --bins
-    cargo bench -p integration-tests --bench proxy
+    cargo build --release {{control_plane}} --bin ironclad-proxy --bin ironclad-dns --bin ironclad --bench proxy
+    cargo bench --bench proxy
 
 # the cluster's DNS beside Debian's dnsmasq and BIND, each on one core; the figures of docs/benchmarks.md
 bench-dns seconds="10":
     bash -c 'source deploy/packages.sh && install_missing dnsperf dnsmasq-base bind9'
-    cargo build --release -p ironclad-dns --examples
-    crates/dns/examples/bench.sh "${CARGO_TARGET_DIR:-target}/release" {{seconds}}
+    cargo build --release --example serve_zone
+    crates/dns/examples/bench.sh "{{target}}/release" {{seconds}}
 
 # the Ingress controller beside Debian's nginx; the figures of docs/benchmarks.md
 bench-ingress seconds="10":
     bash -c 'source deploy/packages.sh && install_missing nginx-light wrk curl'
-    cargo build --release -p ironclad-ingress --examples
-    crates/ingress/examples/bench.sh "${CARGO_TARGET_DIR:-target}/release" {{seconds}}
+    cargo build --release --example serve_ingress
+    crates/ingress/examples/bench.sh "{{target}}/release" {{seconds}}
 
 # the scheduler's decisions alone: latency among many nodes and pods (half a minute); the figures of docs/benchmarks.md
 bench-decisions nodes="5000" pods="50000":
-    cargo run --release -p ironclad-scheduler --example decide -- {{nodes}} {{pods}}
+    cargo build --release --example decide
+    "{{target}}/release/examples/decide" {{nodes}} {{pods}}
 
 # the scheduler with simulated nodes (needs root; a minute); the figures of docs/benchmarks.md
 bench-scheduler:
-    cargo build --release --bins
-    cargo bench -p integration-tests --bench workloads -- scheduler
+    cargo build --release {{workloads}}
+    cargo bench --bench workloads -- scheduler
 
 # the controllers with simulated nodes (needs root; two minutes); the figures of docs/benchmarks.md
 bench-controllers:
-    cargo build --release --bins
-    cargo bench -p integration-tests --bench workloads -- controllers
+    cargo build --release {{workloads}}
+    cargo bench --bench workloads -- controllers
 
 # very many simulated nodes, and pods at a fixed rate (needs root; minutes, and gigabytes)
 bench-fleet nodes="130000" rate="1000" seconds="60":
-    cargo build --release --bins
-    cargo bench -p integration-tests --bench workloads -- fleet {{nodes}} {{rate}} {{seconds}}
+    cargo build --release {{workloads}}
+    cargo bench --bench workloads -- fleet {{nodes}} {{rate}} {{seconds}}

@@ -35,7 +35,8 @@ fn main() {
     assert!(up.success());
     daemon::tls::install_provider();
     let number = |at: usize, or: usize| words.get(at).map_or(or, |word| word.parse().unwrap());
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
+    // On the cores of the cluster, threads that wake each other would take its time.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     println!("| load | Kubernetes 1.36 (quoted) | ours | goal |\n|---|---|---|---|");
     match words.first().map(String::as_str) {
         Some("controllers") => runtime.block_on(controllers()),
@@ -172,14 +173,16 @@ impl Bench {
         let mut changes = self.cache.changes();
         while !holds() {
             assert!(began.elapsed() < PATIENCE, "not in time: {what}");
+            // Nothing may change any more; then look again.
+            if let Ok(changed) = tokio::time::timeout(LOOK_AGAIN, changes.changed()).await {
+                changed.expect("the watch goes on");
+                continue;
+            }
             for (name, pid) in &self.pids {
                 let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
                 let ended = stat.is_empty() || stat.contains(") Z");
                 assert!(!ended, "{name} has ended:\n{}", self.apart.log(name));
             }
-            // Nothing may change any more; then look again.
-            let changed = tokio::time::timeout(LOOK_AGAIN, changes.changed()).await;
-            changed.is_ok_and(|changed| changed.is_err()).then(|| panic!("the watch has ended"));
         }
         began.elapsed()
     }
