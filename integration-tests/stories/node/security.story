@@ -48,3 +48,10 @@ soon GET pods/a/log?container=e -> 200 "~sleep 999"
 POST pods {$a, spec: {$quick, hostPID: true, hostIPC: true, containers: [{name: c, $idle}]}}
 RUN echo $(readlink /proc/self/ns/pid /proc/self/ns/ipc) -> 0 "=>node"
 soon $in 'echo $(readlink /proc/self/ns/pid; readlink /proc/self/ns/ipc)' -> 0 "$node"
+
+## A profile of the node's own forbids what it names
+RUN mkdir -p $dir/node/seccomp && echo '{"defaultAction": "SCMP_ACT_ALLOW",
+  "syscalls": [{"names": ["mkdir", "mkdirat"], "action": "SCMP_ACT_ERRNO"}]}' >$dir/node/seccomp/no-mkdir.json
+POST pods {$a, spec: {$quick, containers: [{name: c, $sh, args: [-c, "mkdir /d; touch /f && echo wrote; sleep 999"],
+  securityContext: {runAsUser: 0, seccompProfile: {type: Localhost, localhostProfile: no-mkdir.json}}}]}}
+soon GET pods/a/log -> 200 ["~Operation not permitted", "~wrote", "..."]
