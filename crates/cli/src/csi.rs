@@ -1,4 +1,4 @@
-//! `ironclad csi-controller`: makes the controller calls of one CSI driver, in place of external-provisioner and external-attacher.
+//! `ironclad csi-controller`: makes the controller calls of one CSI driver, in place of external-provisioner, -attacher and -resizer.
 //!
 //! It runs beside the driver with a service account of its own, since who may write PersistentVolumes can reach the files of every
 //! node. This file finds the work, [`calls`] does it, and [`messages`] (pure) translates between objects and CSI.
@@ -89,7 +89,7 @@ async fn run(args: &Args) -> anyhow::Result<()> {
     let name = driver.name.clone();
     ensure!(
         annotation(&client.get::<CSIDriver>("", &name).await?, OPT_IN) == Some("true"),
-        "CSIDriver {name} lacks the annotation {OPT_IN}=true: set it once no other provisioner or attacher serves it"
+        "CSIDriver {name} lacks the annotation {OPT_IN}=true: set it once no other provisioner, attacher or resizer serves it"
     );
     let ctx = Context::new(CancellationToken::new());
     let cache = Cache::builder(client.clone())

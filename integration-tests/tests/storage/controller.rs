@@ -109,14 +109,29 @@ impl Controller for Disks {
         Ok(Response::new(pb::ControllerUnpublishVolumeResponse {}))
     }
 
+    async fn controller_expand_volume(
+        &self,
+        request: Request<pb::ControllerExpandVolumeRequest>,
+    ) -> Reply<pb::ControllerExpandVolumeResponse> {
+        let capacity_bytes = request.into_inner().capacity_range.unwrap_or_default().required_bytes;
+        if capacity_bytes > 8 << 30 {
+            return Err(Status::out_of_range("no disk is so large"));
+        }
+        let grown =
+            pb::ControllerExpandVolumeResponse { capacity_bytes, node_expansion_required: true };
+        Ok(Response::new(grown))
+    }
+
     async fn controller_get_capabilities(
         &self,
         _: Request<pb::ControllerGetCapabilitiesRequest>,
     ) -> Reply<pb::ControllerGetCapabilitiesResponse> {
         use ability::rpc::Type;
-        let all = [Type::CreateDeleteVolume, Type::PublishUnpublishVolume].map(|what| {
-            pb::ControllerServiceCapability { rpc: Some(ability::Rpc { r#type: what.into() }) }
-        });
+        let all = [Type::CreateDeleteVolume, Type::PublishUnpublishVolume, Type::ExpandVolume].map(
+            |what| pb::ControllerServiceCapability {
+                rpc: Some(ability::Rpc { r#type: what.into() }),
+            },
+        );
         Ok(Response::new(pb::ControllerGetCapabilitiesResponse { capabilities: all.into() }))
     }
 }
@@ -144,7 +159,7 @@ async fn sidecar(cluster: &Cluster, seen: &Seen, dir: &Path) -> anyhow::Result<C
 /// Makes a claim, and a class of its own that binds as `mode` says; returns the name that its volume will have.
 async fn claim(seen: &Seen, name: &str, mode: &str) -> anyhow::Result<String> {
     seen.create::<StorageClass>(json!({
-        "metadata": {"name": name}, "provisioner": DRIVER, "volumeBindingMode": mode,
+        "metadata": {"name": name}, "provisioner": DRIVER, "volumeBindingMode": mode, "allowVolumeExpansion": true,
         "parameters": {"text": "made with", "csi.storage.k8s.io/provisioner-secret-name": "login",
             "csi.storage.k8s.io/provisioner-secret-namespace": "csi"},
     }))
@@ -158,7 +173,25 @@ async fn claim(seen: &Seen, name: &str, mode: &str) -> anyhow::Result<String> {
     Ok(format!("pvc-{}", claim.metadata.uid.context("no uid")?))
 }
 
-/// A claim's volume is created, attached, detached and deleted.
+/// Too much is refused, and less can be had after that: first of the controller, then of the node.
+async fn enlarges(seen: &Seen, disks: &Disks, volume: &str) -> anyhow::Result<()> {
+    for (size, field, expected) in [
+        ("9Gi", "allocatedResourceStatuses", "ControllerResizeInfeasible"),
+        ("3Gi", "capacity", "3Gi"),
+    ] {
+        let more = Patch::Merge(json!({"spec": {"resources": {"requests": {"storage": size}}}}));
+        seen.client.patch::<PersistentVolumeClaim>("default", "made", "", more).await?;
+        until(expected, async || {
+            let claim = seen.client.get::<PersistentVolumeClaim>("default", "made").await?;
+            Ok(json!(claim.status)[field]["storage"] == expected)
+        })
+        .await?;
+    }
+    ensure!(disks.grown.lock().contains(&(volume.to_owned(), 3 << 30)), "the node was not asked");
+    Ok(())
+}
+
+/// A claim's volume is created, attached, enlarged, detached and deleted.
 pub(super) async fn provisions(
     cluster: &Cluster,
     seen: &Seen,
@@ -187,6 +220,7 @@ pub(super) async fn provisions(
     let spec = json!(volume.spec);
     ensure!(spec["capacity"]["storage"] == "2Gi", "{spec}");
     ensure!(spec["nodeAffinity"].to_string().contains("r1"), "{spec}");
+    enlarges(seen, disks, &made).await?;
     seen.client.delete::<Pod>("default", "made", Delete::default()).await?;
 
     // Nor is a volume left whose claim is deleted before the driver has answered.

@@ -30,6 +30,10 @@ const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 const NODE_ID: &str = "csi.alpha.kubernetes.io/node-id";
 /// An attachment's error may have 1,024 bytes.
 const ERROR_CHARS_MAX: usize = 256;
+const RESIZE_CONDITIONS: [&str; 3] =
+    ["Resizing", "ControllerResizeError", "FileSystemResizePending"];
+/// Answers after which the same size is not asked for again.
+const INFEASIBLE: [Code; 3] = [Code::InvalidArgument, Code::OutOfRange, Code::NotFound];
 
 impl Sidecar {
     /// Does what an object needs, if it is the driver's.
@@ -38,10 +42,13 @@ impl Sidecar {
         match work {
             Work::Claim(key) => {
                 let claim = self.fresh::<PersistentVolumeClaim>(key).await?;
-                let claim = claim.filter(|of| annotation(of, STORAGE_PROVISIONER) == Some(driver));
                 let Some(claim) = claim else { return Ok(()) };
-                let done = self.provision(&claim).await;
-                done.inspect_err(|error| self.warn(&claim, "ProvisioningFailed", error))
+                if annotation(&claim, STORAGE_PROVISIONER) == Some(driver) {
+                    let done = self.provision(&claim).await;
+                    done.inspect_err(|error| self.warn(&claim, "ProvisioningFailed", error))?;
+                }
+                let done = self.expand(&claim).await;
+                done.inspect_err(|error| self.warn(&claim, "VolumeResizeFailed", error))
             }
             Work::Volume(name) => {
                 let volume = self.fresh::<PersistentVolume>(&Key::new("", name)).await?;
@@ -129,6 +136,60 @@ impl Sidecar {
             self.driver.topology(&drivers, &node)
         };
         nodes.iter().filter_map(topology).collect()
+    }
+
+    /// Has the driver enlarge the volume of a claim that asks for more; the node's agent does the rest.
+    async fn expand(&self, claim: &PersistentVolumeClaim) -> anyhow::Result<()> {
+        let bytes = messages::growth(claim).filter(|_| self.driver.can(Ability::ExpandVolume));
+        let Some(bytes) = bytes else { return Ok(()) };
+        let volume = self.client.get::<PersistentVolume>("", bound_to(claim)).await?;
+        let Some(csi) = source(&volume).ok().filter(|csi| csi.driver == self.driver.name) else {
+            return Ok(());
+        };
+        let mut request = self.driver.expansion(&volume, bytes)?;
+        request.secrets = self.secrets(csi.controller_expand_secret_ref.clone()).await?;
+        let begun = json!({"allocatedResources": {"storage": messages::amount(bytes)?}});
+        self.resizing(claim, begun, Some(("ControllerResizeInProgress", "Resizing", ""))).await?;
+        let grown = match self.controller().controller_expand_volume(timed(request)).await {
+            Ok(grown) => grown.into_inner(),
+            Err(status) if INFEASIBLE.contains(&status.code()) => {
+                let state =
+                    ("ControllerResizeInfeasible", "ControllerResizeError", status.message());
+                self.resizing(claim, json!({}), Some(state)).await?;
+                return Err(status.into());
+            }
+            Err(status) => return Err(status.into()),
+        };
+        ensure!(grown.capacity_bytes >= bytes, "the driver made {} bytes", grown.capacity_bytes);
+        let size = json!({"capacity": {"storage": messages::amount(grown.capacity_bytes)?}});
+        self.patch(&volume, "", json!({"spec": size})).await?;
+        if grown.node_expansion_required {
+            let text = "Waiting for user to (re-)start a pod to finish file system resize of volume on node.";
+            let state = ("NodeResizePending", "FileSystemResizePending", text);
+            return self.resizing(claim, json!({}), Some(state)).await;
+        }
+        self.resizing(claim, size, None).await?;
+        let text = "Resize volume succeeded".to_owned();
+        self.events.record(reference(claim), "Normal", "VolumeResizeSuccessful", text);
+        Ok(())
+    }
+
+    /// Adds to a claim's status how far it has grown: the state, the one condition about its size, and a message.
+    async fn resizing(
+        &self,
+        claim: &PersistentVolumeClaim,
+        mut status: Value,
+        state: Option<(&str, &str, &str)>,
+    ) -> anyhow::Result<()> {
+        let condition = |name: &str| match state {
+            Some((_, it, message)) if it == name => {
+                json!({"type": name, "status": "True", "message": message})
+            }
+            _ => json!({"type": name, "$patch": "delete"}),
+        };
+        status["conditions"] = json!(RESIZE_CONDITIONS.map(condition));
+        status["allocatedResourceStatuses"] = json!({"storage": state.map(|(state, ..)| state)});
+        self.patch(claim, "status", json!({"status": status})).await
     }
 
     async fn reclaim(&self, name: &str, volume: &PersistentVolume) -> anyhow::Result<()> {

@@ -10,6 +10,7 @@ use k8s_openapi::api::core::v1::{
     CSIPersistentVolumeSource, Node, PersistentVolume, PersistentVolumeClaim, SecretReference,
 };
 use k8s_openapi::api::storage::v1::{CSINode, CSINodeDriver, StorageClass};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 use serde_json::{Value, json};
 use wire::csi as pb;
 pub(super) use wire::csi::controller_service_capability::rpc::Type as Ability;
@@ -107,17 +108,35 @@ impl Driver {
         node_id: &str,
     ) -> anyhow::Result<pb::ControllerPublishVolumeRequest> {
         let csi = source(volume)?;
-        let modes = volume.spec.iter().flat_map(|spec| spec.access_modes.iter().flatten());
-        // One attachment serves all pods of the node, so it is for the mode that allows most.
-        let mode = modes.max_by_key(|mode| (mode.contains("Write"), mode.ends_with("Many")));
         Ok(pb::ControllerPublishVolumeRequest {
             volume_id: csi.volume_handle.clone(),
             node_id: node_id.to_owned(),
-            volume_capability: mode.map(|mode| self.capability(volume, mode)),
+            volume_capability: self.widest(volume),
             readonly: csi.read_only == Some(true) && self.can(Ability::PublishReadonly),
             secrets: HashMap::new(),
             volume_context: csi.volume_attributes.clone().into_iter().flatten().collect(),
         })
+    }
+
+    /// The call, without secrets, that enlarges a volume to `bytes`.
+    pub(super) fn expansion(
+        &self,
+        volume: &PersistentVolume,
+        bytes: i64,
+    ) -> anyhow::Result<pb::ControllerExpandVolumeRequest> {
+        Ok(pb::ControllerExpandVolumeRequest {
+            volume_id: source(volume)?.volume_handle.clone(),
+            capacity_range: Some(pb::CapacityRange { required_bytes: bytes, limit_bytes: 0 }),
+            secrets: HashMap::new(),
+            volume_capability: self.widest(volume),
+        })
+    }
+
+    /// What serves all pods that have a volume is for the mode that allows most.
+    fn widest(&self, volume: &PersistentVolume) -> Option<pb::VolumeCapability> {
+        let modes = volume.spec.iter().flat_map(|spec| spec.access_modes.iter().flatten());
+        let mode = modes.max_by_key(|mode| (mode.contains("Write"), mode.ends_with("Many")));
+        mode.map(|mode| self.capability(volume, mode))
     }
 
     fn capability(&self, volume: &PersistentVolume, mode: &str) -> pb::VolumeCapability {
@@ -152,8 +171,7 @@ pub(super) fn volume(
     // Zero says that the driver does not know.
     let capacity = match made.capacity_bytes {
         0 => requested(claim)?.to_string(),
-        bytes if bytes % 1024 == 0 => quantity(&format!("{}Ki", bytes / 1024))?.to_string(),
-        bytes => bytes.to_string(),
+        bytes => amount(bytes)?,
     };
     let mut annotations = json!({PROVISIONED_BY: class.provisioner});
     if let Some(secret) = secret("provisioner", claim, class)? {
@@ -189,6 +207,30 @@ pub(super) fn volume(
             "csi": csi,
         },
     }))?)
+}
+
+/// So many bytes as the API writes them.
+pub(super) fn amount(bytes: i64) -> anyhow::Result<String> {
+    let text = if bytes % 1024 == 0 { format!("{}Ki", bytes / 1024) } else { bytes.to_string() };
+    Ok(quantity(&text)?.to_string())
+}
+
+/// The bytes to which a claim's volume is to be enlarged now, by the states of KEP-1790.
+pub(super) fn growth(claim: &PersistentVolumeClaim) -> Option<i64> {
+    let status = claim.status.as_ref().filter(|status| status.phase.as_deref() == Some("Bound"))?;
+    let bytes = |of: &Option<BTreeMap<String, Amount>>| {
+        Some(quantity(&of.as_ref()?.get("storage")?.0).ok()?.value())
+    };
+    let (wanted, begun) = (requested(claim).ok()?.value(), bytes(&status.allocated_resources));
+    let state = status.allocated_resource_statuses.as_ref().and_then(|all| all.get("storage"));
+    match state.map(String::as_str) {
+        // The driver may have done it, so that no other size can be asked for yet.
+        Some("ControllerResizeInProgress") => begun.or(Some(wanted)),
+        Some("ControllerResizeInfeasible") => (begun != Some(wanted)).then_some(wanted),
+        // The node's turn, which may be long in coming for a volume that no pod has.
+        Some(_) => (Some(wanted) > begun && begun.is_some()).then_some(wanted),
+        None => (wanted > bytes(&status.capacity)?).then_some(wanted),
+    }
 }
 
 /// The same at every try, by which the driver knows a repeated call.
@@ -291,6 +333,28 @@ mod tests {
         };
         assert_eq!(within("b").unwrap().accessibility_requirements.unwrap().requisite, [zone("b")]);
         assert!(within("c").is_err());
+    }
+
+    #[test]
+    fn what_was_begun_is_finished_and_what_was_refused_is_not_asked_again() {
+        for (wanted, state, expected) in [
+            (1, None, None),
+            (3, None, Some(3)),
+            (3, Some("ControllerResizeInProgress"), Some(5)),
+            (5, Some("ControllerResizeInfeasible"), None),
+            (3, Some("ControllerResizeInfeasible"), Some(3)),
+            (5, Some("NodeResizePending"), None),
+            (7, Some("NodeResizePending"), Some(7)),
+        ] {
+            let claim = json!({"metadata": {}, "spec": {"resources": {"requests": {"storage": wanted.to_string()}}},
+                "status": {"phase": "Bound", "capacity": {"storage": "2"}, "allocatedResources": {"storage": "5"},
+                    "allocatedResourceStatuses": state.map(|state| json!({"storage": state}))}});
+            assert_eq!(
+                growth(&serde_json::from_value(claim).unwrap()),
+                expected,
+                "{wanted} {state:?}"
+            );
+        }
     }
 
     #[test]
