@@ -3,7 +3,8 @@
 # usage: bench.sh DIRECTORY_OF_RELEASE_BINARIES [SECONDS_EACH] [OBJECTS]
 # Prints the rows of a table: operation; per second; p50; p99; processor time of API server + store per operation; their
 # resident memory; what we want; what kube-apiserver 1.36.2 with etcd 3.6 needs (quoted).
-# With KUBERNETES_BIN, a directory that has kube-apiserver and etcd, these get the same load after ours: a second table.
+# With KUBERNETES_BIN, a directory that has kube-apiserver and etcd, these get the same load after ours: a second table, and a
+# third with how far we are ahead of them, beside how far the goals are ahead of what is quoted.
 # The data lies below TMPDIR: point that at a real disk.
 set -eu
 bin=$1 seconds=${2:-5} objects=${3:-10000} port=${PORT:-27443}
@@ -60,13 +61,14 @@ stop() {
 row() {
     label=$1 goal=$2 quoted=$3
     shift 3
-    printf '| %s ' "$label"
+    set -- "$bin/examples/load_api" "127.0.0.1:$port" "$pki" "$@" pids="$server,$store"
     if [ "$who" = ours ]; then
-        "$bin/examples/load_api" "127.0.0.1:$port" "$pki" "$@" pids="$server,$store" goal="$goal" quoted="$quoted"
+        said=$("$@" goal="$goal" quoted="$quoted")
     else
         # It may give up: kube-apiserver ends watches that fall behind.
-        "$bin/examples/load_api" "127.0.0.1:$port" "$pki" "$@" pids="$server,$store" 2>>"$data/quiet.log" || echo '| gave up |'
+        said=$("$@" 2>>"$data/quiet.log") || said='| gave up |'
     fi
+    echo "| $label $said" | tee -a "$data/$who.rows"
 }
 
 # quiet OPERATION SETTING…: the same, for what only prepares.
@@ -136,4 +138,14 @@ if [ -n "${KUBERNETES_BIN:-}" ]; then
     who=kubernetes
     printf '\n%s, %s:\n' "$("$KUBERNETES_BIN/kube-apiserver" --version)" "$("$KUBERNETES_BIN/etcd" --version | head -n 1)"
     measure
+    printf '\n| load | times its rate | goal | its processor time, in ours | goal |\n'
+    awk -F '|' '
+        function time(text,  parts) { split(text, parts, "+"); return parts[1] + parts[2] }
+        function last(text) { if (text !~ / us *$/) return 0; sub(/.*,/, "", text); return text + 0 }
+        function times(a, b) { return a && b ? sprintf("%.1f", a / b) : "" }
+        NR == FNR { rate[$2] = $4; used[$2] = time($7); goal[$2] = $9; quoted[$2] = $10; next }
+        goal[$2] ~ /\/s/ && $4 + 0 {
+            printf "|%s| %s | %s | %s | %s |\n", $2, times(rate[$2] + 0, $4 + 0), times(goal[$2] + 0, quoted[$2] + 0),
+                times(time($7), used[$2]), times(last(quoted[$2]), last(goal[$2]))
+        }' "$data/ours.rows" "$data/kubernetes.rows"
 fi
