@@ -103,15 +103,15 @@ bless:
 
 # how quick and how small a one-node cluster is (needs root); the figures of docs/benchmarks.md
 bench-cluster:
-    cargo build --release --bin ironclad
+    cargo build --release --bin ironclad --bench cluster
     RUSTFLAGS="-C target-feature=+crt-static" cargo build --release --target "$(uname -m)-unknown-linux-gnu" -p ironclad-pause -p ironclad-demo
-    cargo bench -p integration-tests --bench cluster
+    cargo bench --bench cluster
 
 # a node with many pods (needs root): 30 at once, containers that are killed, 100 that do nothing; the figures of docs/benchmarks.md
 bench-node:
-    cargo build --release --bin ironclad
+    cargo build --release --bin ironclad --bench cluster
     RUSTFLAGS="-C target-feature=+crt-static" cargo build --release --target "$(uname -m)-unknown-linux-gnu" -p ironclad-pause -p ironclad-demo
-    cargo bench -p integration-tests --bench cluster -- node
+    cargo bench --bench cluster -- node
 
 # three members killed, stopped, cut off and filled up for so long, while clients look (needs root); see integration-tests/tests/store_chaos.rs
 chaos seed="1" seconds="0":
