@@ -3,6 +3,7 @@
 //! A request waits for the log thread, which gathers all that wait into one sync; the apply
 //! thread works on what is committed while the next sync runs, tells the watchers, then answers; the
 //! archive thread writes old values to disk, the snapshot thread now and then the whole state.
+//! A member that is alone has its log thread apply a lone write itself: see [`Applying`].
 
 use std::collections::BTreeMap;
 use std::io;
