@@ -29,6 +29,8 @@ pub(crate) struct Gathered<I> {
     io: I,
     /// Whether it speaks HTTP/2, as the first byte tells.
     is_shared: Option<bool>,
+    /// Turns that it waits at least. A client's body gets its room in the turn that writes the head, and is there two later.
+    turns_min: usize,
     held: BytesMut,
     /// Whether something was added since the last flush.
     more: bool,
@@ -38,7 +40,7 @@ pub(crate) struct Gathered<I> {
 
 impl<I: AsyncWrite + Unpin> Gathered<I> {
     pub(crate) fn new(io: I) -> Self {
-        Self { io, is_shared: None, held: BytesMut::new(), more: false, turns: 0 }
+        Self { io, is_shared: None, turns_min: 1, held: BytesMut::new(), more: false, turns: 0 }
     }
 
     /// Writes what is held.
@@ -81,7 +83,8 @@ impl<I: AsyncWrite + Unpin> AsyncWrite for Gathered<I> {
         let this = self.get_mut();
         // The last flush of a turn has nothing new.
         let more = std::mem::take(&mut this.more);
-        if !this.held.is_empty() && this.turns < TURNS_MAX && (more || this.turns == 0) {
+        if !this.held.is_empty() && this.turns < TURNS_MAX && (more || this.turns < this.turns_min)
+        {
             cx.waker().wake_by_ref();
             return Poll::Ready(Ok(()));
         }
@@ -106,6 +109,9 @@ impl<I: AsyncWrite + Unpin> AsyncWrite for Gathered<I> {
         let bytes: usize = bufs.iter().map(|buf| buf.len()).sum();
         let first = bufs.iter().find_map(|buf| buf.first());
         // A server begins with a frame, whose length begins with a zero; a client with a greeting. Answers of HTTP/1 do otherwise.
+        if this.is_shared.is_none() && first == Some(&b'P') {
+            this.turns_min = TURNS_MAX;
+        }
         let is_shared = *this.is_shared.get_or_insert(matches!(first, Some(0 | b'P')));
         let is_direct = !is_shared || bytes >= HELD_BYTES_MAX;
         if is_direct || this.held.len() == HELD_BYTES_MAX {
@@ -195,6 +201,19 @@ mod tests {
         let mut io = Gathered::new(Counted::default());
         std::future::poll_fn(|cx| turn(&mut io, &mut said, cx)).await;
         assert_eq!(io.io.0, [b"\0a\0b\0c"]);
+    }
+
+    #[test]
+    fn a_client_sends_head_and_body_at_once() {
+        let (say, mut said) = unbounded_channel::<&[u8]>();
+        let mut io = Gathered::new(Counted::default());
+        let cx = &mut Context::from_waker(std::task::Waker::noop());
+        say.send(b"Phead").unwrap();
+        assert!(turn(&mut io, &mut said, cx).is_pending());
+        assert!(turn(&mut io, &mut said, cx).is_pending());
+        say.send(b"body").unwrap();
+        assert!(turn(&mut io, &mut said, cx).is_ready());
+        assert_eq!(io.io.0, [b"Pheadbody"]);
     }
 
     #[tokio::test]
