@@ -152,7 +152,7 @@ impl Api {
             admission::Review { api: self, request, resource, object: &mut object, old: None };
         admission::mutate(&mut review).await?;
         self.specs.recall(resource, review.object);
-        let uid = uuid::Uuid::new_v4().to_string();
+        let uid = uuid::Builder::from_random_bytes(rand::random()).as_uuid().to_string();
         let namespace = if resource.namespaced { request.namespace.as_str() } else { "" };
         let birth = Birth { uid: &uid, now, namespace, random: rand::random() };
         strategy::prepare_for_create(review.object, resource, birth);

@@ -124,12 +124,15 @@ pub(crate) fn parsed(resource: &Resource, entry: &Entry) -> Value {
 
 /// An object as this resource serves it: as it is, unless stored in another version. Custom ones were converted before.
 pub(crate) fn served(resource: &Resource, entry: Arc<Entry>) -> Arc<Entry> {
+    if converts(resource) { Entry::other(&parsed(resource, &entry), entry.revision) } else { entry }
+}
+
+/// Whether [`served`] changes objects of this resource. Who has many asks once: with AVX-512 glibc is slow to compare the core group's
+/// empty name, since it lies in no page of memory.
+pub(crate) fn converts(resource: &Resource) -> bool {
     let other =
         resource.storage_group != resource.group || resource.storage_version != resource.version;
-    if !resource.custom && (other || resource.from_storage.is_some()) {
-        return Entry::other(&parsed(resource, &entry), entry.revision);
-    }
-    entry
+    !resource.custom && (other || resource.from_storage.is_some())
 }
 
 /// Reads a resourceVersion.

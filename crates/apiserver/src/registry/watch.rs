@@ -7,7 +7,7 @@ use api::catalog::Resource;
 use api::error::ApiError;
 use tokio::sync::oneshot::error::TryRecvError;
 
-use super::list::{Filter, parse_version, served};
+use super::list::{Filter, converts, parse_version, served};
 use super::{Api, forms, shelf_key};
 use crate::request::{ListOptions, Outcome, Request, WatchOptions};
 use crate::storage::cache::{Cache, Change, Next, Shelf};
@@ -52,6 +52,8 @@ pub(crate) struct Event {
 #[derive(Debug)]
 pub(crate) struct Watcher {
     pub(crate) resource: Arc<Resource>,
+    /// Whether it serves objects in another version than they are stored in.
+    converts: bool,
     shelf: Arc<Shelf>,
     cache: Arc<Cache>,
     interest: Interest,
@@ -183,7 +185,8 @@ impl Watcher {
     }
 
     fn show(&self, kind: EventKind, entry: Arc<Entry>) -> Event {
-        Event { kind, entry: served(&self.resource, entry), initial_end: false }
+        let entry = if self.converts { served(&self.resource, entry) } else { entry };
+        Event { kind, entry, initial_end: false }
     }
 
     fn in_scope(&self, key: &str) -> bool {
@@ -236,6 +239,7 @@ impl Api {
         };
         let mut watcher = Watcher {
             resource: resource.clone(),
+            converts: converts(resource),
             interest,
             alarm: None,
             cache: self.cache.clone(),
