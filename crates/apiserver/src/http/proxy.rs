@@ -15,6 +15,7 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use wire::apiserver::StatsRequest;
 
+use super::query::Query;
 use super::{HttpBody, HttpResponse, full, upgrade};
 use crate::nodes::agent_error;
 use crate::registry::Api;
@@ -50,7 +51,7 @@ pub(crate) async fn answer(
         rest => rest.unwrap_or_default(),
     };
     if request.resource.plural == "nodes" {
-        return statistics(api, request, rest).await;
+        return statistics(api, request, rest, &parts.uri).await;
     }
     let (scheme, name, port) = split(&request.name)?;
     let found = api.find(&request.resource, &request.namespace, name).await?;
@@ -279,10 +280,17 @@ async fn relay(client: OnUpgrade, server: OnUpgrade, shutdown: CancellationToken
 }
 
 /// The pages of a node that its agent has.
-async fn statistics(api: &Api, request: &Request, rest: &str) -> Result<HttpResponse, ApiError> {
+async fn statistics(
+    api: &Api,
+    request: &Request,
+    rest: &str,
+    uri: &Uri,
+) -> Result<HttpResponse, ApiError> {
     let node = request.name.split(':').next().unwrap_or_default().to_owned();
     let page = rest.trim_matches('/').to_owned();
-    let ask = StatsRequest { page, node: node.clone(), only_cpu_and_memory: false };
+    let only_cpu_and_memory =
+        Query::new(uri.query().unwrap_or_default()).flag("only_cpu_and_memory");
+    let ask = StatsRequest { page, node: node.clone(), only_cpu_and_memory };
     let reply = match api.nodes.client(&node)?.stats(ask).await {
         Ok(reply) => reply.into_inner(),
         Err(status) if status.code() == tonic::Code::NotFound => {
