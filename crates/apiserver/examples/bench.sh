@@ -76,12 +76,19 @@ quiet() {
     "$bin/examples/load_api" "127.0.0.1:$port" "$pki" "$@" >>"$data/quiet.log"
 }
 
-pki=$data/pki
-"$bin/ironclad-pki" "$pki" >>"$data/pki.log"
-measure() {
+# A store without the objects of the load before, and without a snapshot of them still to be written.
+afresh() {
+    stop
+    rm -rf "$data/store"
     start_store
     start_server
     quiet wait
+}
+
+pki=$data/pki
+"$bin/ironclad-pki" "$pki" >>"$data/pki.log"
+measure() {
+    afresh
     # Once more on the data of the first: nothing has to be created.
     kill $server && wait $server || true
     start_server
@@ -89,9 +96,12 @@ measure() {
     row 'one idle second' '' '' hold watchers=0 seconds="$seconds"
 
     row 'create pod, 64 clients' '5000/s, p99 30 ms, 300 us' '478/s, p99 276 ms, 4000 us' create kind=pod seconds="$seconds"
+    afresh
     row 'create pod, each of another template, 64 clients' '' '' create kind=lonepod from=500000 seconds="$seconds"
+    afresh
     row 'create ConfigMap, 64 clients' '8000/s, p99 25 ms, 200 us' '815/s, p99 170 ms, 2300 us' \
         create kind=configmap seconds="$seconds"
+    afresh
     row 'create pod, 1 client' '1000/s' '121/s' create kind=pod clients=1 from=1000000 seconds="$seconds"
     row 'create ConfigMap, 1 client' '1000/s' '336/s' create kind=configmap clients=1 from=1000000 seconds="$seconds"
     quiet create kind=pod count=1000 from=2000000
@@ -102,17 +112,15 @@ measure() {
     quiet create kind=pod count=$((seconds * 1000)) from=3000000
     row 'delete pod, 16 clients' '4000/s, 400 us' '320/s, 5900 us' \
         delete kind=pod clients=16 from=3000000 count=$((seconds * 1000))
+    afresh
     row 'renew Lease, 256 clients' '13000/s' '' renew clients=256 connections=16 seconds="$seconds"
+    afresh
     row '64 watchers, 64 writers of ConfigMaps' '200000 events/s, 3000 writes/s, 3 us' \
         '28000 events/s, 441 writes/s, 45 us' watch watchers=64 clients=64 from=4000000 seconds="$seconds"
     row 'create to its event, 1 watcher' 'p50 0.3 ms' 'p50 1.1 ms' latency watchers=1 from=5000000 seconds="$seconds"
     row 'create to its event, 64 watchers' 'p50 2 ms' 'p50 21 ms' latency watchers=64 from=6000000 seconds="$seconds"
 
-    stop
-    rm -rf "$data/store"
-    start_store
-    start_server
-    quiet wait
+    afresh
     quiet create kind=pod count="$objects" clients=16
     row "list $objects pods, 1 client" '6/s, 70000 us' '0.83/s, 1430000 us' list kind=pod clients=1 seconds="$seconds"
     kill $server && wait $server || true
@@ -129,7 +137,6 @@ measure() {
         row 'create ConfigMap beside 10000 watches of others' '' '' create kind=configmap idle=10000 seconds="$seconds"
     fi
     stop
-    rm -rf "$data/store"
 }
 
 who=ours

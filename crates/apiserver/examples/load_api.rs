@@ -102,7 +102,11 @@ impl Plan {
     }
 }
 
-#[tokio::main]
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+// What the generator takes of the cores, the servers lack: two threads would spend a third of their time waking each other.
+#[tokio::main(flavor = "current_thread")]
 async fn main() -> anyhow::Result<()> {
     let mut args = std::env::args().skip(1);
     let usage = "usage: load_api HOST:PORT PKI_DIRECTORY OPERATION [name=value…]";
