@@ -1,9 +1,10 @@
 #!/bin/sh
 # Measures the Ingress controller beside Debian's nginx as a reverse proxy: in turns, in front of the same pod, on all cores.
-# usage: bench.sh DIRECTORY_OF_RELEASE_BINARIES [SECONDS_EACH]
+# usage: bench.sh DIRECTORY_OF_RELEASE_BINARIES [SECONDS_EACH] [ROUNDS]
 # Prints the rows of a table: server; load; requests a second; median and p99; processor time of the proxy for one request.
+# Each is the median of the rounds: the pace of a machine changes more from second to second than the two differ.
 set -eu
-bin=$1 seconds=${2:-10} port=26080
+bin=$1 seconds=${2:-2} rounds=${3:-9} port=26080
 here=$(cd "$(dirname "$0")/.." && pwd)
 cert=$here/tests/shop.crt key=$here/tests/shop.key
 data=$(mktemp -d)
@@ -58,20 +59,32 @@ ticks() {
 }
 
 measure() {
-    name=$1 pid=$2 load=$3 connections=$4 url=$5
+    name=$1 pid=$2 url=$3
     before=$(ticks "$pid")
     wrk --latency -t 1 -c "$connections" -d "$seconds" "$url" >"$data/said"
     after=$(ticks "$pid")
-    awk -v name="$name" -v load="$load" -v ticks=$((after - before)) -v hz="$(getconf CLK_TCK)" '
-        / 50% / { half = $2 } / 99% / { most = $2 } /requests in/ { done = $1 } /Requests\/sec/ { rate = $2 }
-        /Non-2xx|Socket errors/ { wrong = wrong " " $0 }
-        END { printf "| %s | %s | %d | %s | %s | %.1f us |%s\n", name, load, rate, half, most, ticks / hz / done * 1e6, wrong }' "$data/said"
+    if grep -E 'Non-2xx|Socket errors' "$data/said"; then exit 1; fi
+    awk -v ticks=$((after - before)) -v hz="$(getconf CLK_TCK)" '
+        function ms(time) { return time * (time ~ /us/ ? 0.001 : time ~ /ms/ ? 1 : 1000) }
+        / 50% / { half = ms($2) } / 99% / { most = ms($2) } /requests in/ { done = $1 } /Requests\/sec/ { rate = $2 }
+        END { printf "%d %.2f %.2f %.1f\n", rate, half, most, ticks / hz / done * 1e6 }' "$data/said" >>"$data/$name.rounds"
+}
+
+# median SERVER COLUMN
+median() {
+    cut -d ' ' -f "$2" "$data/$1.rounds" | sort -n | sed -n "$(((rounds + 1) / 2))p"
 }
 
 for load in 'HTTP, 64 connections:64:http:1' 'HTTPS, 64 connections:64:https:2' 'HTTP, 1 connection:1:http:1'; do
     IFS=: read -r label connections scheme offset <<END
 $load
 END
-    measure nginx "$nginx" "$label" "$connections" "$scheme://localhost:$((port + offset))/"
-    measure ironclad "$ours" "$label" "$connections" "$scheme://localhost:$((port + offset + 2))/"
+    for _ in $(seq "$rounds"); do
+        measure nginx "$nginx" "$scheme://localhost:$((port + offset))/"
+        measure ironclad "$ours" "$scheme://localhost:$((port + offset + 2))/"
+    done
+    for name in nginx ironclad; do
+        echo "| $name | $label | $(median $name 1) | $(median $name 2) ms | $(median $name 3) ms | $(median $name 4) us |"
+    done
+    rm "$data"/*.rounds
 done

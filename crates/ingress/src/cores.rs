@@ -12,6 +12,9 @@ use tokio::runtime::{Builder, Handle};
 
 /// How long the threads outlive shutdown; open requests have less.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(6);
+/// A deadline that is nearer than all others makes the runtime wake itself through the kernel. With this one always ahead of
+/// them, those of requests never are.
+const PULSE: Duration = Duration::from_secs(5);
 
 /// Starts the threads, which end some seconds after shutdown.
 ///
@@ -23,7 +26,7 @@ pub(crate) fn start(ctx: &Context) -> anyhow::Result<Vec<Handle>> {
         let runtime = Builder::new_current_thread().enable_all().build().context("runtime")?;
         let (core, shutdown) = (runtime.handle().clone(), ctx.shutdown.clone());
         let work = async move {
-            shutdown.cancelled().await;
+            while tokio::time::timeout(PULSE, shutdown.cancelled()).await.is_err() {}
             tokio::time::sleep(DRAIN_TIMEOUT).await;
         };
         let thread = std::thread::Builder::new().name("ingress".to_owned());
