@@ -193,7 +193,10 @@ impl Zone {
         let endpoints = slices.iter().flat_map(|slice| slice.endpoints.iter().flatten());
         let nameless = endpoints.filter(|e| ready(e) && e.hostname.is_none());
         let addresses: Box<[IpAddr]> = nameless.filter_map(first_address).collect();
-        match service.is_some() && !addresses.is_empty() {
+        // Those of a headless Service have records.
+        let spec = service.and_then(|service| service.spec.as_ref());
+        let has_address = spec.is_some_and(|spec| spec.cluster_ip.as_deref() != Some("None"));
+        match has_address && !addresses.is_empty() {
             true => self.nameless.insert(own, addresses),
             false => self.nameless.remove(&own),
         };
