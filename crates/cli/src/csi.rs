@@ -65,6 +65,7 @@ struct Sidecar {
     cache: Cache,
     events: Recorder,
     queue: Queue<Work>,
+    clock: daemon::Clock,
 }
 
 /// Runs the command until it is told to stop.
@@ -102,7 +103,8 @@ async fn run(args: &Args) -> anyhow::Result<()> {
     cache.synced().await;
     let events = Recorder::start(client.clone(), &name, "", &ctx);
     let queue = Queue::new(ctx.clock.clone());
-    let sidecar = Arc::new(Sidecar { driver, socket, client, cache, events, queue });
+    let clock = ctx.clock.clone();
+    let sidecar = Arc::new(Sidecar { driver, socket, client, cache, events, queue, clock });
     sidecar.listen();
     let shutdown = ctx.shutdown.clone();
     ctx.tasks.job(async move {

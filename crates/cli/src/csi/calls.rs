@@ -13,6 +13,7 @@ use k8s_openapi::api::core::v1::{
     Node, PersistentVolume, PersistentVolumeClaim, Secret, SecretReference,
 };
 use k8s_openapi::api::storage::v1::{CSINode, StorageClass, VolumeAttachment};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::{Value, json};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -183,7 +184,13 @@ impl Sidecar {
     ) -> anyhow::Result<()> {
         let condition = |name: &str| match state {
             Some((_, it, message)) if it == name => {
-                json!({"type": name, "status": "True", "message": message})
+                // Another time at each try would be a change of the claim, and so a reason to try at once.
+                let had = claim.status.iter().flat_map(|status| status.conditions.iter().flatten());
+                let since = had
+                    .filter(|had| had.type_ == name)
+                    .find_map(|had| had.last_transition_time.clone());
+                let since = since.unwrap_or_else(|| Time(self.clock.now()));
+                json!({"type": name, "status": "True", "message": message, "lastTransitionTime": since})
             }
             _ => json!({"type": name, "$patch": "delete"}),
         };
