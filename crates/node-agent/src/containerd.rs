@@ -127,7 +127,7 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
     config_path = {registries}
 "#,
             registries = path(self.registries_dir.clone().unwrap_or_default()),
-            selinux = Path::new("/sys/fs/selinux/enforce").exists(),
+            selinux = crate::machine::has_selinux(),
             root = path(self.dir.join("root")),
             state = path(self.dir.join("state")),
             socket = path(self.socket()),

@@ -159,6 +159,11 @@ pub fn resolver(text: &str) -> Dns {
     dns
 }
 
+/// Whether the kernel labels files and processes by SELinux.
+pub(crate) fn has_selinux() -> bool {
+    Path::new("/sys/fs/selinux/enforce").exists()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -18,7 +18,7 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use crate::images::{full_name, leased, namespaced};
-use crate::machine::Machine;
+use crate::machine::{Machine, has_selinux};
 
 const SNAPSHOTTER: &str = "overlayfs";
 /// What keeps a snapshot though no container has it.
@@ -26,6 +26,8 @@ const ROOT: &str = "containerd.io/gc.root";
 const METADATA_BYTES_MAX: usize = 8 << 20;
 /// The longest options that mount(2) takes.
 const OPTIONS_BYTES_MAX: usize = 4095;
+/// SELinux's label for what any container may read. Layers are shared, so the mount has it and not their files.
+const FOR_CONTAINERS: &str = "context=system_u:object_r:container_file_t:s0";
 
 /// Mounts what is in image `name` at `dir`, which is a directory. `key` is the view's name, unique on this node.
 ///
@@ -76,20 +78,25 @@ pub(super) async fn forget(channel: &Channel, key: &str) -> anyhow::Result<()> {
 
 fn attach(one: &Mount, dir: &Path) -> anyhow::Result<()> {
     let none = None::<&str>;
-    if matches!(one.r#type.as_str(), "bind" | "") {
+    let (is_one_layer, label) =
+        (matches!(one.r#type.as_str(), "bind" | ""), has_selinux().then_some(FOR_CONTAINERS));
+    if is_one_layer && label.is_none() {
         let bind = MsFlags::MS_BIND | MsFlags::MS_REC;
         mount(Some(one.source.as_str()), dir, none, bind, none)?;
         let again = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY;
         return mount(none, dir, none, again, none).context("make the volume read-only");
     }
-    let options: Vec<&str> =
-        one.options.iter().map(String::as_str).filter(|option| *option != "ro").collect();
-    let options = options.join(",");
+    // A bind mount takes no label, and an overlay needs two layers: the empty directory is the second.
+    let both = [format!("lowerdir={}:{}", one.source, dir.display())];
+    let options = if is_one_layer { &both[..] } else { &one.options };
+    let options = options.iter().map(String::as_str).filter(|option| *option != "ro");
+    let options = options.chain(label).collect::<Vec<_>>().join(",");
     if options.len() > OPTIONS_BYTES_MAX {
         bail!("the image has too many layers to be a volume");
     }
-    let (source, form) = (Some(one.source.as_str()), Some(one.r#type.as_str()));
-    mount(source, dir, form, MsFlags::MS_RDONLY, Some(options.as_str())).context("mount the image")
+    let overlay = Some("overlay");
+    mount(overlay, dir, overlay, MsFlags::MS_RDONLY, Some(options.as_str()))
+        .context("mount the image")
 }
 
 /// The snapshot of an image's last layer, unpacked where it was not yet.
