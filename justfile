@@ -4,6 +4,10 @@ target := env("CARGO_TARGET_DIR", "target")
 # What benchmarks of a control plane start. Benchmarks name no package: cargo would choose other features, and build all anew.
 control_plane := "--bin ironclad-pki --bin ironclad-store --bin ironclad-apiserver"
 workloads := control_plane + " --bin ironclad-scheduler --bin ironclad-controller-manager --bin ironclad --bench workloads"
+# The static programs of the images that every node has.
+images := 'RUSTFLAGS="-C target-feature=+crt-static" cargo build --release --target "$(uname -m)-unknown-linux-gnu" -p ironclad-pause -p ironclad-demo'
+# The tests of a night run the daemons as people do: those built for debugging are too slow for a hundred pods, and for an emulator.
+night := 'PROGRAMS="$(realpath ' + target + '/release)" cargo test --workspace --test daemons --'
 
 # list them
 default:
@@ -33,30 +37,36 @@ deny:
 sim-nightly:
     FIRST=$(( $(date +%s) / 86400 * 10000 )) SEEDS=10000 cargo test --release -p ironclad-store --test simulation seeds_keep
 
+# every program, optimised; with a benchmark, so that all share one build
+[private]
+released:
+    cargo build --release --bins --bench cluster
+    {{images}}
+
 # five hundred kills of what runs a hundred pods, while they are replaced (needs root)
-kills-nightly:
-    cargo build --workspace --bins
-    KILLS=500 REPLICAS=100 cargo test -p integration-tests --test daemons outlives_what_is_killed
+kills-nightly: released
+    KILLS=500 REPLICAS=100 {{night}} outlives_what_is_killed
 
 # 110 pods are replaced for ten minutes, and leave nothing behind (needs root)
-churn-nightly:
-    cargo build --workspace --bins
-    KILLS=0 CHURN_S=600 REPLICAS=110 cargo test -p integration-tests --test daemons outlives_what_is_killed
+churn-nightly: released
+    KILLS=0 CHURN_S=600 REPLICAS=110 {{night}} outlives_what_is_killed
 
 # pods and their cluster outlive a power cut and a clock that jumps, in a virtual machine (needs root)
-power-nightly:
-    cargo build --workspace --bins
-    POWER_CUT=1 cargo test -p integration-tests --test daemons under_cgroup_v2
+power-nightly: released
+    POWER_CUT=1 {{night}} under_cgroup_v2
+
+# pods under AppArmor and under SELinux, in virtual machines (needs root)
+confined-nightly: released
+    bash -c 'source deploy/packages.sh && install_missing apparmor secilc'
+    CONFINED=1 {{night}} confined_by
 
 # a control plane of five loses two machines at once, its leader among them (needs root)
-five-nightly:
-    cargo build --workspace --bins
-    MEMBERS=5 cargo test -p integration-tests --test daemons control_plane_survives_its_leader
+five-nightly: released
+    MEMBERS=5 {{night}} control_plane_survives_its_leader
 
 # the lab of six machines with its slow faults too: an upgrade of each under load, a full disk (needs root and Docker)
-lab-nightly:
-    cargo build --workspace --bins
-    LAB_SLOW=1 cargo test -p integration-tests --test daemons lab_of_six_machines
+lab-nightly: released
+    LAB_SLOW=1 {{night}} lab_of_six_machines
 
 # one simulated cluster
 sim seed:
@@ -73,58 +83,54 @@ down:
 # a cluster of two machines, or three, as network namespaces of this one (needs root); `just lab-netns down` removes them
 lab-netns what="up" machines="2":
     cargo build --profile quick --bin ironclad
-    RUSTFLAGS="-C target-feature=+crt-static" cargo build --release --target "$(uname -m)-unknown-linux-gnu" -p ironclad-pause -p ironclad-demo
+    {{images}}
     deploy/lab-netns.sh {{what}} {{machines}} "{{target}}/quick/ironclad"
 
 # a cluster of six machines as containers of Docker (docs/lab.md); `just lab-compose down` removes it
 lab-compose what="up":
     [ {{what}} = down ] || cargo build --profile quick --bin ironclad
-    [ {{what}} = down ] || RUSTFLAGS="-C target-feature=+crt-static" cargo build --release --target "$(uname -m)-unknown-linux-gnu" -p ironclad-pause -p ironclad-demo
+    [ {{what}} = down ] || {{images}}
     deploy/lab-compose.sh {{what}} "{{target}}/quick/ironclad"
 
 # Debian in an emulated machine: the services of `ironclad install` come up, and are upgraded while pods run (needs root; minutes)
-boot-systemd:
+boot-systemd: released
     bash -c 'source deploy/packages.sh && install_missing debootstrap "${TEST_PACKAGES[@]}" && fetch_vm_kernel && fetch_vm_debian'
-    cargo build --workspace --bins
-    RUSTFLAGS="-C target-feature=+crt-static" cargo build --release --target "$(uname -m)-unknown-linux-gnu" -p ironclad-pause -p ironclad-demo
-    cargo test -p integration-tests --test daemons -- boot
+    {{night}} boot
 
 # find out anew which code the linker puts aside, when idle memory has grown (root)
 cold-code:
     bash -c 'source deploy/packages.sh && install_missing valgrind "${NODE_PACKAGES[@]}"'
     CARGO_PROFILE_RELEASE_STRIP=none cargo build --release --workspace --bin ironclad --bin ironclad-node-agent
-    RUSTFLAGS="-C target-feature=+crt-static" cargo build --release --target "$(uname -m)-unknown-linux-gnu" -p ironclad-pause -p ironclad-demo
+    {{images}}
     deploy/cold-code.sh "{{target}}/release" "{{target}}/$(uname -m)-unknown-linux-gnu/release"
 
 # write the reference pages and the cases that tests compare with the code
 bless:
-    BLESS=1 cargo test -p integration-tests --test docs
+    BLESS=1 cargo test --workspace --test docs
     BLESS=1 cargo test -p ironclad-store --lib golden
 
 # how quick and how small a one-node cluster is (needs root); the figures of docs/benchmarks.md
 bench-cluster:
     cargo build --release --bin ironclad --bench cluster
-    RUSTFLAGS="-C target-feature=+crt-static" cargo build --release --target "$(uname -m)-unknown-linux-gnu" -p ironclad-pause -p ironclad-demo
+    {{images}}
     cargo bench --bench cluster
 
 # a node with many pods (needs root): 30 at once, containers that are killed, 100 that do nothing; the figures of docs/benchmarks.md
-bench-node:
-    cargo build --release --bin ironclad --bench cluster
-    RUSTFLAGS="-C target-feature=+crt-static" cargo build --release --target "$(uname -m)-unknown-linux-gnu" -p ironclad-pause -p ironclad-demo
+bench-node: released
     cargo bench --bench cluster -- node
 
 # three members killed, stopped, cut off and filled up for so long, while clients look (needs root); see integration-tests/tests/store_chaos.rs
 chaos seed="1" seconds="0":
     cargo build -p ironclad-store -p ironclad-auth --bins
-    SEED={{seed}} SECONDS={{seconds}} cargo test -p integration-tests --test daemons store_chaos
+    SEED={{seed}} SECONDS={{seconds}} cargo test --workspace --test daemons store_chaos
 
 # one fuzz target for ten minutes, from the corpus that is kept; what it finds worth keeping goes there
 fuzz name seconds="600":
-    FUZZ_UNPACK=$PWD/target/corpus cargo test -p integration-tests --test fuzz every_target
+    FUZZ_UNPACK=$PWD/target/corpus cargo test --workspace --test fuzz every_target
     cd fuzz && RUSTC_BOOTSTRAP=1 CARGO_TARGET_DIR=../target/fuzz cargo fuzz run -s none {{name}} ../target/corpus/{{name}} -- -max_total_time={{seconds}}
     mkdir -p target/corpus-small/{{name}}
     cd fuzz && RUSTC_BOOTSTRAP=1 CARGO_TARGET_DIR=../target/fuzz cargo fuzz run -s none {{name}} -- -merge=1 ../target/corpus-small/{{name}} ../target/corpus/{{name}}
-    FUZZ_PACK=$PWD/target/corpus-small cargo test -p integration-tests --test fuzz every_target
+    FUZZ_PACK=$PWD/target/corpus-small cargo test --workspace --test fuzz every_target
 
 # the store beside Debian's etcd: one and three members, memory, start and disk (half an hour); the figures of docs/benchmarks.md
 bench-store seconds="5":
@@ -163,10 +169,10 @@ bench-dns seconds="10":
     crates/dns/examples/bench.sh "{{target}}/release" {{seconds}}
 
 # the Ingress controller beside Debian's nginx; the figures of docs/benchmarks.md
-bench-ingress seconds="10":
+bench-ingress seconds="2" rounds="9":
     bash -c 'source deploy/packages.sh && install_missing nginx-light wrk curl'
     cargo build --release --example serve_ingress
-    crates/ingress/examples/bench.sh "{{target}}/release" {{seconds}}
+    crates/ingress/examples/bench.sh "{{target}}/release" {{seconds}} {{rounds}}
 
 # the scheduler's decisions alone: latency among many nodes and pods (half a minute); the figures of docs/benchmarks.md
 bench-decisions nodes="5000" pods="50000":

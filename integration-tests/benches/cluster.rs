@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use client::transport::Delete;
 use client::{Cache, Client, Select};
 use daemon::Context;
+use integration_tests::apart::Apart;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
@@ -46,6 +47,7 @@ fn main() {
         println!("with {FULL} pods that do nothing:");
         bench.idle(["", "1.00 %"]);
         bench.down(true);
+        runtime.block_on(agent_alone());
         return;
     }
     let cold = repeat(STARTS, || {
@@ -175,7 +177,7 @@ impl Bench {
             println!(
                 "{:<36} {:>6.1} MiB {memory_goal:>27}",
                 format!("idle memory (PSS), {name}"),
-                pss_mib(*pid)
+                mib(&format!("/proc/{pid}/smaps_rollup"), "Pss:")
             );
             println!(
                 "{:<36} {used:>6.2} % {processor_goal:>29}",
@@ -214,6 +216,24 @@ impl Bench {
             size as f64 / f64::from(1 << 20)
         );
     }
+}
+
+/// The memory of the agent as a process of its own, as systemd runs it.
+async fn agent_alone() {
+    let mut apart = Apart::prepare().unwrap();
+    for daemon in ["store", "apiserver", "scheduler", "controller-manager"] {
+        apart.start(daemon).unwrap();
+    }
+    let status = format!("/proc/{}/status", apart.start_as("agent", "node-agent", &[]).unwrap());
+    let show = async |when: &str, goal: &str| {
+        tokio::time::sleep(SETTLE).await;
+        let (name, mib) = (format!("the agent alone, resident, {when}"), mib(&status, "VmRSS:"));
+        println!("{name:<36} {mib:>6.1} MiB {goal:>27}");
+    };
+    show("fresh", "15 MiB").await;
+    let seen = apart.seen().await.unwrap();
+    together(&seen.client, &seen.cache, TOGETHER).await;
+    show(&format!("{TOGETHER} pods"), "").await;
 }
 
 fn pod(name: &str) -> Pod {
@@ -373,9 +393,9 @@ fn row(name: &str, took: &[Duration], goal: &str) {
     println!("{name:<38} {:>5.0} ms {first:>6.0} ms {last:>6.0} ms {goal:>9}", ms[ms.len() / 2]);
 }
 
-fn pss_mib(pid: u32) -> f64 {
-    let text = std::fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).unwrap();
-    let line = text.lines().find_map(|line| line.strip_prefix("Pss:")).unwrap();
+fn mib(file: &str, figure: &str) -> f64 {
+    let text = std::fs::read_to_string(file).unwrap();
+    let line = text.lines().find_map(|line| line.strip_prefix(figure)).unwrap();
     line.trim().trim_end_matches(" kB").parse::<f64>().unwrap() / 1024.0
 }
 

@@ -34,14 +34,14 @@ pub struct Cluster {
     more: Vec<String>,
 }
 
-/// The built program of this name, beside the test's own.
+/// The built program of this name, beside the test's own, or in the directory `PROGRAMS` if that is set.
 ///
 /// # Errors
 /// When it has not been built: `cargo build --bins` does.
 pub fn program(name: &str) -> anyhow::Result<PathBuf> {
     let own = std::env::current_exe()?;
     let dir = own.ancestors().nth(2).context("the test's directory")?;
-    let path = dir.join(name);
+    let path = std::env::var_os("PROGRAMS").map_or(dir.to_owned(), PathBuf::from).join(name);
     if !path.exists() {
         bail!("{} is not built: cargo build --workspace --bins", path.display());
     }

@@ -108,6 +108,23 @@ pub fn run_times(arguments: &str, times: usize, limit: Duration) -> anyhow::Resu
     boot(root.path(), times, limit)
 }
 
+/// As [`run`], with a kernel that enforces the security module of this name, and the files that `add` puts below its root.
+///
+/// # Errors
+/// As [`run`].
+pub fn run_under(
+    module: &str,
+    arguments: &str,
+    add: fn(&Path) -> anyhow::Result<()>,
+    limit: Duration,
+) -> anyhow::Result<String> {
+    let root = tempfile::tempdir()?;
+    fill(root.path(), arguments)
+        .and_then(|()| add(root.path()))
+        .context("make the machine's files")?;
+    boot_with(root.path(), &format!("security={module}"), 1, limit)
+}
+
 /// Ends the machine that this runs in as if its power had gone: what was not written to its disk is lost.
 ///
 /// # Errors
@@ -124,12 +141,21 @@ pub fn cut_power() -> anyhow::Result<()> {
 /// # Errors
 /// When the machine cannot be made or does not end in time, or its [`VERDICT`] is not 0: with what it printed.
 pub fn boot(root: &Path, times: usize, limit: Duration) -> anyhow::Result<String> {
+    boot_with(root, "", times, limit)
+}
+
+fn boot_with(
+    root: &Path,
+    parameters: &str,
+    times: usize,
+    limit: Duration,
+) -> anyhow::Result<String> {
     let dir = tempfile::tempdir()?;
     let (kernel, modules) = kernel()?;
     let initrd = first_files(dir.path(), &modules).context("make the first files")?;
     copy_modules(&modules, root, PARTS).context("copy the kernel's modules")?;
     let disk = disk(dir.path(), root).context("make the disk")?;
-    let said = (0..times).map(|_| power_on(&kernel, &initrd, Some(&disk), limit));
+    let said = (0..times).map(|_| power_on(&kernel, parameters, &initrd, Some(&disk), limit));
     said.collect::<anyhow::Result<Vec<_>>>().map(|said| said.concat())
 }
 
@@ -168,12 +194,13 @@ echo '{VERDICT}'$?
 "
     );
     executable(&root.join("init"), &init)?;
-    power_on(&kernel, &pack(&root)?, None, limit)
+    power_on(&kernel, "", &pack(&root)?, None, limit)
 }
 
 /// Starts a machine and waits until it ends.
 fn power_on(
     kernel: &Path,
+    parameters: &str,
     initrd: &Path,
     disk: Option<&Path>,
     limit: Duration,
@@ -187,7 +214,7 @@ fn power_on(
         .arg(kernel)
         .arg("-initrd")
         .arg(initrd)
-        .args(["-append", "console=ttyS0 quiet panic=-1 rdinit=/init"]);
+        .args(["-append", &format!("console=ttyS0 quiet panic=-1 rdinit=/init {parameters}")]);
     if let Some(disk) = disk {
         let drive = format!("file={},if=virtio,format=raw,cache=unsafe", disk.display());
         command.args(["-drive", &drive]);
@@ -325,8 +352,11 @@ fn executable(path: &Path, text: &str) -> anyhow::Result<()> {
     Ok(std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755))?)
 }
 
-/// Copies a program without what only a debugger needs, and the libraries that it loads.
-fn install(from: &Path, to: &Path, root: &Path) -> anyhow::Result<()> {
+/// Copies a program without what only a debugger needs, and the libraries that it loads, below `root`.
+///
+/// # Errors
+/// When it is not there.
+pub fn install(from: &Path, to: &Path, root: &Path) -> anyhow::Result<()> {
     std::fs::create_dir_all(to.parent().context("a path without a directory")?)?;
     let (source, goal) = (from.display().to_string(), to.display().to_string());
     output("strip", &["--strip-debug", "-o", &goal, &source])?;

@@ -8,6 +8,7 @@ mod api_servers;
 mod automation;
 mod cgroup2;
 mod claims;
+mod confined;
 mod converge;
 mod faults;
 mod foreign;
@@ -44,6 +45,7 @@ use std::process::ExitCode;
 fn main() -> ExitCode {
     match std::env::args().nth(1).as_deref() {
         Some(cgroup2::INSIDE) => return cgroup2::main(),
+        Some(confined::INSIDE) => return confined::main(),
         Some(modes::INSIDE) => return modes::main(),
         Some(install::BOOT) => return install::main(),
         _ => {}
@@ -54,6 +56,7 @@ fn main() -> ExitCode {
         automation::trials(),
         cgroup2::trials(),
         claims::trials(),
+        confined::trials(),
         converge::trials(),
         faults::trials(),
         foreign::trials(),
