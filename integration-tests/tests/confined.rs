@@ -76,9 +76,10 @@ pub(crate) fn main() -> ExitCode {
         let node = Node { seen: cluster.seen().await?, cluster };
         if is_selinux { labels(&node).await } else { profiles(&node).await }
     });
-    ended
-        .inspect_err(|error| println!("{error:#}"))
-        .map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
+    let Err(error) = ended else { return ExitCode::SUCCESS };
+    let denials = machine::output("sh", &["-c", "dmesg | grep -i denied | tail"]);
+    println!("{error:#}\n{}", denials.unwrap_or_default());
+    ExitCode::FAILURE
 }
 
 async fn profiles(node: &Node) -> anyhow::Result<()> {
