@@ -18,7 +18,7 @@ const CRATES: &[(&str, f64, &[&str])] = &[
     ("apiserver", 17.1, &["api", "wire", "auth", "daemon"]),
     ("scheduler", 8.0, &["api", "client", "daemon", "wire"]),
     ("controller-manager", 12.7, &["api", "client", "daemon", "auth", "wire"]),
-    ("node-agent", 19.7, &["api", "client", "daemon", "auth", "wire"]),
+    ("node-agent", 19.75, &["api", "client", "daemon", "auth", "wire"]),
     ("proxy", 6.3, &["api", "client", "daemon"]),
     ("dns", 1.35, &["api", "client", "daemon"]),
     ("ingress", 1.5, &["api", "client", "daemon"]),

@@ -347,7 +347,29 @@ impl Runtime {
     /// When the runtime fails; not when the sandbox is gone.
     pub async fn remove_sandbox(&self, id: &str) -> Result<()> {
         let request = cri::RemovePodSandboxRequest { pod_sandbox_id: id.to_owned() };
+        let removed = self.runtime.clone().remove_pod_sandbox(soon(request.clone())).await;
+        if !self.has_stray_task(&removed) {
+            return gone_is_fine(removed);
+        }
+        let filter =
+            Some(cri::ContainerFilter { pod_sandbox_id: id.to_owned(), ..Default::default() });
+        let listed = self
+            .runtime
+            .clone()
+            .list_containers(soon(cri::ListContainersRequest { filter }))
+            .await?;
+        for container in listed.into_inner().containers {
+            self.remove_container(&container.id).await?;
+        }
         gone_is_fine(self.runtime.clone().remove_pod_sandbox(soon(request)).await)
+    }
+
+    /// Whether a removal was refused for a task that CRI does not know of.
+    fn has_stray_task<T>(&self, removed: &std::result::Result<T, Status>) -> bool {
+        self.is_containerd
+            && removed
+                .as_ref()
+                .is_err_and(|status| status.code() == tonic::Code::FailedPrecondition)
     }
 
     /// Makes a container in sandbox `sandbox` and returns its id.
@@ -395,6 +417,12 @@ impl Runtime {
     /// When the runtime fails; not when the container is gone.
     pub async fn remove_container(&self, id: &str) -> Result<()> {
         let request = cri::RemoveContainerRequest { container_id: id.to_owned() };
+        let removed = self.runtime.clone().remove_container(soon(request.clone())).await;
+        if !self.has_stray_task(&removed) {
+            return gone_is_fine(removed);
+        }
+        let discarded = crate::tasks::discard(&self.channel, id).await;
+        discarded.map_err(|error| Status::unknown(format!("end a stray task: {error:#}")))?;
         gone_is_fine(self.runtime.clone().remove_container(soon(request)).await)
     }
 

@@ -11,9 +11,9 @@ use anyhow::Context as _;
 use containerd_client::services::v1::containers_client::ContainersClient;
 use containerd_client::services::v1::tasks_client::TasksClient;
 use containerd_client::services::v1::{
-    CloseIoRequest, Container, DeleteProcessRequest, ExecProcessRequest, GetContainerRequest,
-    KillRequest, ListContainersRequest, ResizePtyRequest, StartRequest, UpdateContainerRequest,
-    WaitRequest,
+    CloseIoRequest, Container, DeleteProcessRequest, DeleteTaskRequest, ExecProcessRequest,
+    GetContainerRequest, KillRequest, ListContainersRequest, ResizePtyRequest, StartRequest,
+    UpdateContainerRequest, WaitRequest,
 };
 use nix::sys::signal::{Signal, killpg};
 use nix::sys::stat::Mode;
@@ -230,6 +230,32 @@ pub(crate) async fn known(channel: &Channel) -> anyhow::Result<BTreeMap<String, 
     };
     let all = reply.into_inner().containers.into_iter();
     Ok(all.map(|c| (c.id.clone(), network(&c).unwrap_or_default())).collect())
+}
+
+/// Kills and forgets the task of a container of which CRI says that it does not run. containerd 1.6 leaves such a task when the
+/// call that starts it is given up, and from then on refuses to remove the container.
+///
+/// # Errors
+/// When containerd does not answer in time, or the task stays.
+pub(crate) async fn discard(channel: &Channel, id: &str) -> anyhow::Result<()> {
+    let mut tasks = TasksClient::new(channel.clone());
+    let calls = async {
+        let kill = KillRequest {
+            container_id: id.into(),
+            signal: SIGKILL,
+            all: true,
+            ..Default::default()
+        };
+        tasks.kill(ours(kill, None)).await?;
+        tasks
+            .wait(ours(WaitRequest { container_id: id.into(), ..Default::default() }, None))
+            .await?;
+        tasks.delete(ours(DeleteTaskRequest { container_id: id.into() }, None)).await
+    };
+    match tokio::time::timeout(CALL_TIMEOUT, calls).await.context("no answer in time")? {
+        Err(status) if status.code() != tonic::Code::NotFound => Err(status.into()),
+        _ => Ok(()),
+    }
 }
 
 /// A container as containerd has it, and its OCI specification.

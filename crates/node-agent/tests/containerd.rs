@@ -95,6 +95,16 @@ fn traces() -> Vec<String> {
     traces
 }
 
+/// Gives a container a task that CRI does not know of, as a start does that is given up half way.
+fn start_behind_cri(containerd: &Containerd, id: &str) -> anyhow::Result<()> {
+    let mut ctr = std::process::Command::new("ctr");
+    ctr.arg("--address").arg(containerd.socket());
+    let ended =
+        ctr.args(["-n", "k8s.io", "tasks", "start", "--detach", "--null-io", id]).status()?;
+    ensure!(ended.success(), "ctr: {ended}");
+    Ok(())
+}
+
 fn sandbox(scratch: &Path) -> SandboxWish {
     SandboxWish {
         name: "web".into(),
@@ -171,6 +181,8 @@ async fn pod(containerd: &Containerd, scratch: &Path) -> anyhow::Result<()> {
     let log = std::fs::read_to_string(&ended.log_path)?;
     ensure!(log.contains("stdout F listening on port 8080"), "{log}");
     runtime.remove_container(&id).await?;
+    let stray = runtime.create_container(&sandbox, &container, &wish).await.context("create")?;
+    start_behind_cri(containerd, &stray)?;
     runtime.stop_sandbox(&sandbox).await?;
     runtime.remove_sandbox(&sandbox).await?;
     ensure!(runtime.pods().await?.is_empty(), "pods are left");
