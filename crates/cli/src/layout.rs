@@ -113,22 +113,19 @@ impl Layout {
         self.0.join("ironclad.log")
     }
 
-    /// The running cluster's process, if it is one.
+    /// The running cluster's process, if it is one: it has a lock on the file with its number.
     pub(crate) fn running(&self) -> Option<nix::unistd::Pid> {
-        let text = std::fs::read_to_string(self.pid()).ok()?;
-        let pid: i32 = text.trim().parse().ok()?;
-        // A container that is started again gives its processes the same numbers.
-        if pid == nix::unistd::getpid().as_raw() {
-            return None;
-        }
-        // The number may have been given to another program since, or to what is left of a killed one, which has no
-        // program any more.
-        let Ok(program) = std::fs::read_link(format!("/proc/{pid}/exe")) else {
+        let file = std::fs::File::open(self.pid()).ok()?;
+        let pid: i32 = std::io::read_to_string(&file).ok()?.trim().parse().ok()?;
+        // What is left of a killed one has no program any more.
+        if std::fs::read_link(format!("/proc/{pid}/exe")).is_err() {
             wait_for_threads(pid);
             return None;
-        };
-        let name = program.file_name()?.to_str()?;
-        name.starts_with("ironclad").then_some(nix::unistd::Pid::from_raw(pid))
+        }
+        // The number says little: a machine that is started again gives the same ones away, also to our other processes.
+        let lock = file.try_lock_shared();
+        matches!(lock, Err(std::fs::TryLockError::WouldBlock))
+            .then_some(nix::unistd::Pid::from_raw(pid))
     }
 }
 
@@ -141,5 +138,21 @@ fn wait_for_threads(pid: i32) {
     };
     for _ in (0..1000).take_while(|_| is_dying()) {
         std::thread::sleep(std::time::Duration::from_millis(10));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_number_from_before_a_power_cut_is_no_cluster_whoever_has_it_now() {
+        let dir = tempfile::tempdir().unwrap();
+        let layout = Layout::new(Some(dir.path()));
+        std::fs::write(layout.pid(), std::process::id().to_string()).unwrap();
+        assert_eq!(layout.running(), None);
+        let file = std::fs::File::open(layout.pid()).unwrap();
+        file.lock().unwrap();
+        assert_eq!(layout.running(), Some(nix::unistd::getpid()));
     }
 }

@@ -48,6 +48,9 @@ where
         std::fs::write(layout.pid(), format!("{}\n", std::process::id()))
             .with_context(|| format!("write {}", layout.pid().display()))?;
     }
+    // It says that the number is still ours.
+    let held = std::fs::File::open(layout.pid()).and_then(|file| file.lock().map(|()| file));
+    let _held = held.with_context(|| format!("lock {}", layout.pid().display()))?;
     let runtime = daemon::runtime()?;
     let ended = runtime.block_on(async {
         let ctx = Context::new(CancellationToken::new());
