@@ -51,6 +51,10 @@ kills-nightly: released
 churn-nightly: released
     KILLS=0 CHURN_S=600 REPLICAS=110 {{night}} outlives_what_is_killed
 
+# a node has no API server for six minutes, longer than pods tolerate its silence; another cannot write to its disk (needs root)
+outage-nightly: released
+    AWAY_S=360 {{night}} outage_of
+
 # pods and their cluster outlive a power cut and a clock that jumps, in a virtual machine (needs root)
 power-nightly: released
     POWER_CUT=1 {{night}} under_cgroup_v2

@@ -4,16 +4,19 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use client::Patch;
 use client::transport::Delete;
-use integration_tests::{Cluster, machine};
+use integration_tests::{Cluster, Seen, machine};
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::Pod;
 use libtest_mimic::Trial;
 use serde_json::{Value, json};
+
+mod outages;
 
 const KILLS: u64 = 30;
 /// The longest time between two kills. It differs each time, so that each finds pods at another point of their lives.
@@ -25,7 +28,11 @@ const REPLICAS: u64 = 4;
 const CLEAN: Duration = Duration::from_secs(240);
 
 pub(crate) fn trials() -> Vec<Trial> {
-    machine::trials(vec![("root_node_outlives_what_is_killed", || machine::block_on(kills()))])
+    machine::trials(vec![
+        ("root_node_outlives_what_is_killed", || machine::block_on(kills())),
+        ("root_node_outage_of_writes_to_its_disk", || machine::block_on(outages::read_only())),
+        ("root_node_outage_of_its_api_server", || machine::block_on(outages::api_server())),
+    ])
 }
 
 /// A number that may be asked for in place of the usual one.
@@ -58,10 +65,14 @@ fn deployment(replicas: u64) -> Value {
     })
 }
 
+/// What the cgroups of the cluster in this directory have in their path.
+fn group(cluster: &Path) -> String {
+    cluster.display().to_string().replace('/', "-")
+}
+
 /// Processes of the cluster's pods: the shims that watch over containers, or the containers' own.
-fn processes(cluster: &Cluster, shims: bool) -> Vec<i32> {
-    let dir = cluster.dir().display().to_string();
-    let group = cluster.dir().file_name().unwrap_or_default().to_string_lossy().into_owned();
+fn processes(cluster: &Path, shims: bool) -> Vec<i32> {
+    let (dir, group) = (cluster.display().to_string(), group(cluster));
     let is = |pid: &i32| {
         let line = machine::command_line(*pid);
         let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
@@ -72,8 +83,8 @@ fn processes(cluster: &Cluster, shims: bool) -> Vec<i32> {
 }
 
 /// What there is on the machine for pods of the cluster.
-fn held(cluster: &Cluster) -> anyhow::Result<BTreeSet<String>> {
-    let dir = cluster.dir().display().to_string();
+fn held(cluster: &Path) -> anyhow::Result<BTreeSet<String>> {
+    let dir = cluster.display().to_string();
     let mounts = std::fs::read_to_string("/proc/self/mountinfo")?;
     let mounts = mounts.lines().filter_map(|line| line.split(' ').nth(4));
     let mut held: BTreeSet<String> =
@@ -82,13 +93,13 @@ fn held(cluster: &Cluster) -> anyhow::Result<BTreeSet<String>> {
     let links = machine::output("ip", &["-o", "link"])?;
     let links = links.lines().filter_map(|line| line.split_whitespace().nth(1));
     held.extend(links.map(|name| format!("interface {name}")));
-    let group = cluster.dir().file_name().context("a name")?.to_string_lossy().into_owned();
+    let group = group(cluster);
     let groups = machine::cgroups(&["pod".to_owned()]).into_iter().filter(|path| {
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         name.starts_with("pod") && path.display().to_string().contains(&group)
     });
     held.extend(groups.map(|path| format!("cgroup {}", path.display())));
-    let given = cluster.dir().join("node/containerd/cni/state/ironclad");
+    let given = cluster.join("node/containerd/cni/state/ironclad");
     let given = std::fs::read_dir(given).into_iter().flatten().flatten();
     let given = given.map(|entry| entry.file_name().to_string_lossy().into_owned());
     held.extend(
@@ -115,7 +126,7 @@ async fn kills() -> anyhow::Result<()> {
     let (kills, replicas) = (asked("KILLS", KILLS)?, asked("REPLICAS", REPLICAS)?);
     let cluster = Cluster::with_node()?;
     cluster.up()?;
-    let before = held(&cluster)?;
+    let before = held(cluster.dir())?;
     let mut seen = cluster.seen().await?;
     seen.create::<Deployment>(deployment(replicas)).await?;
     for n in 1..=kills {
@@ -133,8 +144,8 @@ async fn kills() -> anyhow::Result<()> {
                 let file = cluster.dir().join("node/containerd/containerd.pid");
                 std::fs::read_to_string(file).ok().and_then(|pid| pid.trim().parse().ok())
             }
-            2 => one_of(processes(&cluster, true)),
-            _ => one_of(processes(&cluster, false)),
+            2 => one_of(processes(cluster.dir(), true)),
+            _ => one_of(processes(cluster.dir(), false)),
         };
         // It may just have ended by itself.
         let _gone = victim.map(|pid| machine::kill(&[pid]));
@@ -151,21 +162,26 @@ async fn kills() -> anyhow::Result<()> {
             Ok(_) => break,
         }
     }
+    let left = leaves_nothing(&seen, cluster.dir(), &before).await;
+    left.with_context(|| cluster.log().unwrap_or_default())
+}
+
+/// Removes the Deployment, and waits until the machine has no more than `before`.
+async fn leaves_nothing(seen: &Seen, dir: &Path, before: &BTreeSet<String>) -> anyhow::Result<()> {
     seen.client.delete::<Deployment>("default", "web", Delete::default()).await?;
     seen.until("no pod is left", |seen| seen.all::<Pod>().is_empty().then_some(())).await?;
     let deadline = Instant::now() + CLEAN;
     loop {
-        let now = held(&cluster)?;
-        let left: Vec<&String> = now.difference(&before).collect();
+        let now = held(dir)?;
+        let left: Vec<&String> = now.difference(before).collect();
         if left.is_empty() {
             return Ok(());
         }
         if Instant::now() > deadline {
-            let of_runtime =
-                std::fs::read_to_string(cluster.dir().join("node/containerd/containerd.log"))?;
+            let of_runtime = std::fs::read_to_string(dir.join("node/containerd/containerd.log"))?;
             let faults = of_runtime.lines().filter(|line| !line.contains("level=info"));
             let faults: Vec<&str> = faults.collect();
-            bail!("left by no pod: {left:#?}\n{}\n{}", cluster.log()?, faults.join("\n"));
+            bail!("left by no pod: {left:#?}\n{}", faults.join("\n"));
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
     }

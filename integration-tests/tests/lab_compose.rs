@@ -245,12 +245,12 @@ async fn upgrade(docker: &Docker, ip: &str) -> anyhow::Result<()> {
 
 /// A member's disk fills up: writes wait for room, requests do not. The last fault, since that disk does not outlive its machine.
 async fn full_disk(docker: &Docker, client: &Client, ip: &str) -> anyhow::Result<()> {
-    let small = "cd /var/lib/ironclad; mountpoint -q store || \
+    let small = "cd /var/lib/ironclad; grep -q /ironclad/store /proc/mounts || \
         { mv store old && mkdir store && mount -t tmpfs -o size=200m disk store && cp -a old/. store; }";
     docker.before_start("control3", small)?;
     docker.reboot("control3", ip)?;
     // Or it would be the disk of this machine that is filled.
-    docker.on("control3", &["mountpoint", "/var/lib/ironclad/store"])?;
+    docker.on("control3", &["grep", "/ironclad/store tmpfs", "/proc/mounts"])?;
     faults::written(client, "small", true).await?;
     let (load, filler) = (Load::start(AT_WORKER3), docker.data("control3", "store/filler")?);
     faults::crowd_out(client, &filler).await?;

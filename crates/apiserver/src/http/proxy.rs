@@ -51,7 +51,8 @@ pub(crate) async fn answer(
         rest => rest.unwrap_or_default(),
     };
     if request.resource.plural == "nodes" {
-        return statistics(api, request, rest, &parts.uri).await;
+        let query = Query::new(parts.uri.query().unwrap_or_default());
+        return statistics(api, request, rest, query.flag("only_cpu_and_memory")).await;
     }
     let (scheme, name, port) = split(&request.name)?;
     let found = api.find(&request.resource, &request.namespace, name).await?;
@@ -284,12 +285,10 @@ async fn statistics(
     api: &Api,
     request: &Request,
     rest: &str,
-    uri: &Uri,
+    only_cpu_and_memory: bool,
 ) -> Result<HttpResponse, ApiError> {
     let node = request.name.split(':').next().unwrap_or_default().to_owned();
     let page = rest.trim_matches('/').to_owned();
-    let only_cpu_and_memory =
-        Query::new(uri.query().unwrap_or_default()).flag("only_cpu_and_memory");
     let ask = StatsRequest { page, node: node.clone(), only_cpu_and_memory };
     let reply = match api.nodes.client(&node)?.stats(ask).await {
         Ok(reply) => reply.into_inner(),
