@@ -3,7 +3,7 @@
 //! qemu without hardware's help boots Debian's cloud kernel on a small disk that has copies of this machine's programs. The
 //! program that runs inside is the test's own executable, so both sides are one file. `deploy/test.sh` fetches the kernel.
 
-use std::io::{Read as _, Write as _};
+use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::mpsc;
@@ -130,8 +130,8 @@ pub fn run_under(
 /// # Errors
 /// When the kernel does not do it.
 pub fn cut_power() -> anyhow::Result<()> {
-    println!("{VERDICT}0");
-    std::io::stdout().flush()?;
+    // What the kernel says itself is on the line at once; what a program prints may still wait in a buffer.
+    std::fs::write("/dev/kmsg", format!("<0>{VERDICT}0\n"))?;
     std::fs::write("/proc/sysrq-trigger", "b")?;
     bail!("the machine goes on")
 }
