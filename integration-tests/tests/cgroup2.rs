@@ -125,7 +125,7 @@ async fn inside() -> anyhow::Result<()> {
     }
     cluster.up()?;
     if is_back {
-        return power::after(&cluster).await;
+        return power::after(&cluster).await.with_context(|| cluster.log().unwrap_or_default());
     }
     let seen = cluster.seen().await?;
     // Together they are done a little sooner.

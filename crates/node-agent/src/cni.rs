@@ -20,6 +20,8 @@ pub(crate) const NETWORK: &str = "ironclad";
 pub(crate) const USUAL_DIR: &str = "/etc/cni/net.d";
 /// And their plugins.
 pub(crate) const USUAL_PLUGINS: &str = "/opt/cni/bin";
+/// Where containerd keeps what plugins have answered, whichever directory is its own.
+pub(crate) const RESULTS: &str = "/var/lib/cni/results";
 
 /// Who says how pods are connected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -93,6 +95,19 @@ pub(crate) fn complete(dir: &Path, standard: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Removes the results in `dir` that a power cut has left unwritten. Without its result containerd ends a sandbox; with a
+/// torn one it never does, and the pod does not start again.
+pub(crate) fn forget_torn(dir: &Path) {
+    for path in std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()) {
+        let is_torn = |text: Vec<u8>| serde_json::from_slice::<serde_json::Value>(&text).is_err();
+        if std::fs::read(&path).is_ok_and(is_torn)
+            && let Err(error) = std::fs::remove_file(&path)
+        {
+            tracing::warn!(%error, path = %path.display(), "a torn result of CNI stays");
+        }
+    }
+}
+
 /// Removes the configuration that [`write`] wrote.
 ///
 /// # Errors
@@ -122,6 +137,20 @@ pub fn write(dir: &Path, text: &str) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_torn_results_are_forgotten() {
+        let dir = tempfile::tempdir().unwrap();
+        let results = [("whole", "{}"), ("empty", ""), ("zeros", "\0\0"), ("half", "{\"kind\":")];
+        for (name, text) in results {
+            std::fs::write(dir.path().join(name), text).unwrap();
+        }
+        forget_torn(dir.path());
+        assert_eq!(
+            results.map(|(name, _)| dir.path().join(name).exists()),
+            [true, false, false, false]
+        );
+    }
 
     #[test]
     fn one_range_per_family() {

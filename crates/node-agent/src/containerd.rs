@@ -171,6 +171,7 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
         for dir in [self.dir.clone(), self.cni_dir.clone(), self.cni_state_dir()] {
             std::fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
         }
+        cni::forget_torn(Path::new(cni::RESULTS));
         let given = self.given(Duration::ZERO);
         let config = self.dir.join(CONFIG);
         std::fs::write(&config, self.config()).context("write containerd's configuration")?;
@@ -360,9 +361,10 @@ fn take_back(given: &[PathBuf], known: &BTreeMap<String, PathBuf>) -> anyhow::Re
     for path in given {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let lost = if name.parse::<IpAddr>().is_ok() {
-            // The plugin that gave the address away wrote down to whom, on the first line.
-            let text = std::fs::read_to_string(path).unwrap_or_default();
-            text.lines().next().is_some_and(|id| !known.contains_key(id.trim()))
+            // The plugin that gave the address away wrote down to whom, on the first line, unless the power went before.
+            let is_lost =
+                |text: String| text.lines().next().is_none_or(|id| !known.contains_key(id.trim()));
+            std::fs::read_to_string(path).is_ok_and(is_lost)
         } else {
             // A runtime that makes the network of a pod with its own users only after its container does not say so there.
             let named = known.values().any(|network| network == path);
