@@ -28,6 +28,7 @@ use tokio_util::sync::CancellationToken;
 mod host_ports;
 mod ipv6;
 mod local;
+mod replaced;
 mod sctp;
 mod space;
 
@@ -80,6 +81,21 @@ pub(crate) fn trials() -> Vec<Trial> {
             ("root_modes_nftables", || {
                 cases(Mode::Nftables);
                 alone(many);
+                Ok(())
+            }),
+        ),
+        (
+            lacks.clone(),
+            ("root_modes_no_flow_is_lost_while_rules_are_replaced", || {
+                alone(replaced::services);
+                alone(replaced::strange);
+                Ok(())
+            }),
+        ),
+        (
+            lacks.clone(),
+            ("root_modes_no_packet_slips_while_policies_are_replaced", || {
+                alone(replaced::policies);
                 Ok(())
             }),
         ),
@@ -191,9 +207,9 @@ fn rules() -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// What the kernel calls our table, a new name for each one.
-fn table_handle() -> String {
-    let output = Command::new("nft").args(["-j", "list", "tables"]).output().unwrap();
+/// What the kernel calls our chains: new names whenever all rules are replaced.
+fn handles() -> String {
+    let output = Command::new("nft").args(["-j", "list", "chains"]).output().unwrap();
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
@@ -365,11 +381,7 @@ fn turns() {
 }
 
 /// Pod 5 hears pod 6 and its node, but not pod 7.
-fn policies(mode: Mode) {
-    if mode == Mode::Userspace {
-        return; // whoever asks, the node does it for him
-    }
-    let [five, six, seven] = [5, 6, 7].map(|last| Space::new([10, 244, 0, last].into()));
+fn five_hears_six(spaces: &[Space; 3]) -> Policies {
     let pod = |space: &Space| {
         let (name, address) = (format!("p{}", space.address.octets()[3]), space.address);
         json!({
@@ -378,13 +390,21 @@ fn policies(mode: Mode) {
             "status": {"phase": "Running", "podIP": address},
         })
     };
-    let pods = [&five, &six, &seven].map(|space| parsed(pod(space)));
+    let pods = spaces.each_ref().map(|space| parsed(pod(space)));
     let chosen = |name: &str| json!({"podSelector": {"matchLabels": {"pod": name}}});
     let mut spec = chosen("p5");
     spec["ingress"] = json!([{"from": [chosen("p6")]}]);
     let policy = parsed(json!({"metadata": {"namespace": "ns", "name": "p"}, "spec": spec}));
     let space = parsed(json!({"metadata": {"name": "ns"}}));
-    let policies = Policies::new(&[policy], &pods, &[space], "n1");
+    Policies::new(&[policy], &pods, &[space], "n1")
+}
+
+fn policies(mode: Mode) {
+    if mode == Mode::Userspace {
+        return; // whoever asks, the node does it for him
+    }
+    let spaces = [5, 6, 7].map(|last| Space::new([10, 244, 0, last].into()));
+    let (policies, [five, six, seven]) = (five_hears_six(&spaces), &spaces);
     let own = Some(Cidr { base: Ipv4Addr::new(10, 244, 0, 0), prefix: 16 });
     proxy::nft::policies::rebuild(&policies, own, mode).unwrap();
 
@@ -483,9 +503,9 @@ fn daemon(mode: Mode) {
     // An emulated machine takes its time.
     let lives = if mode == Mode::Ipvs { 1 } else { 10 };
     for _ in 0..lives {
-        let before = table_handle();
+        let before = handles();
         with_daemon(mode, &api, async {
-            while table_handle() == before {
+            while handles() == before {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         });

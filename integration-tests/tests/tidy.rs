@@ -19,7 +19,7 @@ const CRATES: &[(&str, f64, &[&str])] = &[
     ("scheduler", 8.0, &["api", "client", "daemon", "wire"]),
     ("controller-manager", 12.7, &["api", "client", "daemon", "auth", "wire"]),
     ("node-agent", 19.75, &["api", "client", "daemon", "auth", "wire"]),
-    ("proxy", 6.3, &["api", "client", "daemon"]),
+    ("proxy", 6.4, &["api", "client", "daemon"]),
     ("dns", 1.35, &["api", "client", "daemon"]),
     ("ingress", 1.5, &["api", "client", "daemon"]),
     (

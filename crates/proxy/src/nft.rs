@@ -1,4 +1,4 @@
-//! The kernel's packet rules, through nftnl: one table, made anew at the start and then changed, each time in one
+//! The kernel's packet rules, through nftnl: one table, filled anew at the start and then changed, each time in one
 //! transaction.
 //!
 //! Those of NetworkPolicies have a table of their own, in [`policies`]. The only file that names nftnl, and the only one with `unsafe`: nftnl wraps neither maps nor `numgen`, `jhash` and
@@ -21,6 +21,7 @@ use crate::ruleset::{self, DRAWN_TARGETS_MAX, List, Lot, Op, Ruleset, Verdict};
 
 mod expressions;
 mod fixed;
+mod hooks;
 pub mod policies;
 
 use expressions::{compare, immediate, look_up, mask, new_destination, random, remember, source};
@@ -406,7 +407,7 @@ fn share<A: Family>(front: &Front<A>) -> Targets {
 
 /// One transaction in the making.
 struct Writer<'a> {
-    batch: Batch,
+    batch: &'a mut Batch,
     table: &'a Table,
     /// Ids of sets made in this transaction.
     next_id: u32,
@@ -417,12 +418,10 @@ struct Writer<'a> {
 /// # Errors
 /// When the kernel refuses, with the errno it gave.
 pub fn rebuild<A: Family>(rules: &Ruleset<A>, pods: Cidr<A>) -> anyhow::Result<()> {
-    let table = Table::new(TABLE, A::PROTOCOL);
-    let mut writer = Writer::new(&table);
-    // Adding first makes the deletion succeed where there was none.
-    writer.batch.add(&table, MsgType::Add);
-    writer.batch.add(&table, MsgType::Del);
-    writer.batch.add(&table, MsgType::Add);
+    hooks::replace::<A>(TABLE, |batch, table| fill(Writer::new(batch, table), rules, pods))
+}
+
+fn fill<A: Family>(mut writer: Writer, rules: &Ruleset<A>, pods: Cidr<A>) -> anyhow::Result<()> {
     let both = [true, false];
     let fronts = both.iter().flat_map(|addresses| both.map(|s| Set::fronts::<A>(*addresses, s)));
     let lists = [List::Marked, List::MarkedOutsiders, List::Drawn, List::InsidersOnly, List::IfOwn]
@@ -433,11 +432,8 @@ pub fn rebuild<A: Family>(rules: &Ruleset<A>, pods: Cidr<A>) -> anyhow::Result<(
     for set in fronts.chain(lists).chain(others).chain(targets.map(Set::targets::<A>)) {
         writer.set(&set, Part::New);
     }
-    fixed::add(&mut writer.batch, &table, pods);
-    for op in &ruleset::diff(&Ruleset::default(), rules) {
-        writer.write(op)?;
-    }
-    send(&writer.batch.finalize())
+    fixed::add(writer.batch, writer.table, pods);
+    ruleset::diff(&Ruleset::default(), rules).iter().try_for_each(|op| writer.write(op))
 }
 
 /// Changes our rules, in one transaction.
@@ -449,11 +445,10 @@ pub fn apply<A: Family>(ops: &[Op<A>]) -> anyhow::Result<()> {
         return Ok(());
     }
     let table = Table::new(TABLE, A::PROTOCOL);
-    let mut writer = Writer::new(&table);
-    for op in ops {
-        writer.write(op)?;
-    }
-    send(&writer.batch.finalize())
+    let mut batch = Batch::new();
+    let mut writer = Writer::new(&mut batch, &table);
+    ops.iter().try_for_each(|op| writer.write(op))?;
+    send(&batch.finalize())
 }
 
 /// Changes the addresses of nodes towards which pods keep their own. After [`rebuild`] there are none.
@@ -467,8 +462,8 @@ pub(crate) fn neighbours<A: Family>(old: &BTreeSet<A>, new: &BTreeSet<A>) -> any
 }
 
 impl<'a> Writer<'a> {
-    fn new(table: &'a Table) -> Self {
-        Self { batch: Batch::new(), table, next_id: 100 }
+    fn new(batch: &'a mut Batch, table: &'a Table) -> Self {
+        Self { batch, table, next_id: 100 }
     }
 
     fn id(&mut self) -> u32 {
@@ -522,7 +517,7 @@ impl<'a> Writer<'a> {
                     let elements: Vec<_> =
                         some.iter().map(|(_, front)| (whole_key(front), Value::None)).collect();
                     change(
-                        &mut self.batch,
+                        self.batch,
                         &Set::list::<A>(some[0].0),
                         matches!(op, Op::List(_)),
                         &elements,
@@ -546,7 +541,7 @@ impl<'a> Writer<'a> {
             shares.entry(map).or_default().push((key, Value::Bytes(value)));
         }
         for (share, elements) in shares {
-            change(&mut self.batch, &Set::targets::<A>(share), put, &elements);
+            change(self.batch, &Set::targets::<A>(share), put, &elements);
         }
     }
 
@@ -587,7 +582,7 @@ impl<'a> Writer<'a> {
                 rule.extend(draw::<A>(*count, share(front)));
             }
         }
-        add_rule(&mut self.batch, chain, rule);
+        add_rule(self.batch, chain, rule);
         Ok(())
     }
 }

@@ -6,8 +6,8 @@ use super::expressions::{
     of_another, of_this_machine, payload, protocol, refuse, source,
 };
 use super::{
-    Batch, Chain, ChainType, Expr, Family, Hook, MsgType, Policy, R0, R1, REFUSE, ROOM, Set, Table,
-    Targets, VERDICT, Value, add_rule, after, change, draw, policies, within,
+    Batch, Chain, ChainType, Expr, Family, Hook, MsgType, R0, R1, REFUSE, ROOM, Set, Table,
+    Targets, VERDICT, Value, add_rule, after, change, draw, hooks, policies, within,
 };
 use crate::model::{Cidr, Protocol};
 use crate::network::{FROM_POD, TUNNEL};
@@ -66,10 +66,7 @@ fn add_fronts<'a, A: Family>(
     add_rule(batch, &chain, on(List::Marked).chain(set_mark()));
     add_rule(batch, &chain, on(List::MarkedOutsiders).chain(outsider()).chain(set_mark()));
     add_rule(batch, &chain, verdict_of::<A>(addresses, true));
-    // Twice: a front that loses a pod moves to a map that a packet may just have passed.
-    for _ in 0..2 {
-        add_rule(batch, &chain, on(List::Drawn).chain([jump(lots.get_name())]));
-    }
+    add_rule(batch, &chain, on(List::Drawn).chain([jump(lots.get_name())]));
     chain
 }
 
@@ -79,11 +76,8 @@ fn add_hooks<A: Family>(batch: &mut Batch, table: &Table, pods: Cidr<A>) {
     let [addresses, ports] =
         [true, false].map(|addresses| add_fronts(batch, table, pods, addresses));
     for (name, hook) in [(c"prerouting", Hook::PreRouting), (c"output", Hook::Out)] {
-        let mut chain = Chain::new(name, table);
-        chain.set_type(ChainType::Nat);
-        chain.set_hook(hook, DESTINATION_NAT);
-        chain.set_policy(Policy::Accept);
-        batch.add(&chain, MsgType::Add);
+        // Also because a front that loses a pod moves to a map that a packet may just have passed.
+        let chain = hooks::twice(batch, table, name, (ChainType::Nat, hook, DESTINATION_NAT));
         if matches!(hook, Hook::PreRouting) {
             // Host ports of the loopback address are for this machine, not for pods and neighbours.
             let strangers = from_elsewhere().into_iter();
@@ -116,11 +110,7 @@ fn verdict_of<A: Family>(addresses: bool, served: bool) -> Vec<Expr> {
 /// Gives the node's address to marked packets, and to those that pods send out of the cluster.
 fn add_masquerade<A: Family>(batch: &mut Batch, table: &Table, pods: Cidr<A>) {
     const SOURCE_NAT: i32 = 100;
-    let mut chain = Chain::new(c"postrouting", table);
-    chain.set_type(ChainType::Nat);
-    chain.set_hook(Hook::PostRouting, SOURCE_NAT);
-    chain.set_policy(Policy::Accept);
-    batch.add(&chain, MsgType::Add);
+    let chain = hooks::once(batch, table, (ChainType::Nat, Hook::PostRouting, SOURCE_NAT));
     add_rule(
         batch,
         &chain,
@@ -161,10 +151,7 @@ fn add_masquerade<A: Family>(batch: &mut Batch, table: &Table, pods: Cidr<A>) {
 
 /// Sets [`FROM_POD`], when a Service's address has been replaced and no route is chosen yet.
 fn add_routing_mark<A: Family>(batch: &mut Batch, table: &Table, pods: Cidr<A>) {
-    let mut chain = Chain::new(c"mark-prerouting", table);
-    chain.set_hook(Hook::PreRouting, FILTER);
-    chain.set_policy(Policy::Accept);
-    batch.add(&chain, MsgType::Add);
+    let chain = hooks::once(batch, table, (ChainType::Filter, Hook::PreRouting, FILTER));
     // A server of UDP would answer from its tunnel's address, which no client takes for the one that it has asked.
     let no_udp = [protocol(R0), compare(R0, &[Protocol::Udp.number()], true)];
     let asks = leaving(pods).chain(no_udp).chain(from_client());
@@ -183,15 +170,8 @@ fn add_refusals<A: Family>(batch: &mut Batch, table: &Table) {
     let tcp = [protocol(R0), compare(R0, &[Protocol::Tcp.number()], false), refuse::<A>(true)];
     add_rule(batch, &refusals, tcp);
     add_rule(batch, &refusals, [refuse::<A>(false)]);
-    for (name, hook) in [
-        (c"filter-forward", Hook::Forward),
-        (c"filter-output", Hook::Out),
-        (c"filter-input", Hook::In),
-    ] {
-        let mut chain = Chain::new(name, table);
-        chain.set_hook(hook, FILTER);
-        chain.set_policy(Policy::Accept);
-        batch.add(&chain, MsgType::Add);
+    for hook in [Hook::Forward, Hook::Out, Hook::In] {
+        let chain = hooks::once(batch, table, (ChainType::Filter, hook, FILTER));
         add_rule(
             batch,
             &chain,

@@ -9,8 +9,8 @@ use super::expressions::{
     mask, of_this_machine, protocol, source,
 };
 use super::{
-    Batch, Chain, Expr, Family, Hook, MsgType, Part, Policy, R0, R1, Rule, Set, SetMessage, Table,
-    VERDICT, VERDICTS, Value, add_rule, change, send, sys, within,
+    Batch, Chain, ChainType, Expr, Family, Hook, MsgType, Part, R0, R1, Rule, Set, SetMessage,
+    Table, VERDICT, VERDICTS, Value, add_rule, change, hooks, send, sys, within,
 };
 use crate::mode::Mode;
 use crate::model::Cidr;
@@ -68,46 +68,47 @@ pub fn rebuild<A: Family>(
     own: Option<Cidr<A>>,
     mode: Mode,
 ) -> anyhow::Result<()> {
+    hooks::replace::<A>(TABLE, |batch, table| {
+        add_fixed(batch, table, own, mode)?;
+        let ops = policy::diff(&Policies::default(), policies);
+        ops.iter().try_for_each(|op| write(batch, table, op))
+    })
+}
+
+/// Adds what is the same whatever policies there are.
+fn add_fixed<A: Family>(
+    batch: &mut Batch,
+    table: &Table,
+    own: Option<Cidr<A>>,
+    mode: Mode,
+) -> anyhow::Result<()> {
     const BEFORE_CONNTRACK: i32 = -300;
     const BEHIND_SERVICES: i32 = 10;
-    let table = Table::new(TABLE, A::PROTOCOL);
-    let mut batch = Batch::new();
-    // Adding first makes the deletion succeed where there was none.
-    for kind in [MsgType::Add, MsgType::Del, MsgType::Add] {
-        batch.add(&table, kind);
-    }
     let known = set::<A>(KNOWN)?;
     for set in [&isolated::<A>(Way::In), &isolated::<A>(Way::Out), &known] {
         batch.add(&SetMessage(set, Part::New), MsgType::Add);
     }
     // Policies know pods by their addresses.
-    let mut sources = Chain::new(c"sources", &table);
-    sources.set_hook(Hook::PreRouting, BEFORE_CONNTRACK);
-    batch.add(&sources, MsgType::Add);
-    add_rule(&mut batch, &sources, forged().into_iter().chain([verdict(DROP)]));
-    let mut chain = Chain::new(c"forward", &table);
+    let sources =
+        hooks::once(batch, table, (ChainType::Filter, Hook::PreRouting, BEFORE_CONNTRACK));
+    add_rule(batch, &sources, forged().into_iter().chain([verdict(DROP)]));
     let hook = if mode == Mode::Ipvs { Hook::PostRouting } else { Hook::Forward };
-    chain.set_hook(hook, BEHIND_SERVICES);
-    chain.set_policy(Policy::Accept);
-    batch.add(&chain, MsgType::Add);
+    let chain = hooks::twice(batch, table, c"forward", (ChainType::Filter, hook, BEHIND_SERVICES));
     if mode == Mode::Ipvs {
         // What the node itself says passes, as it does where only what is forwarded is judged.
-        add_rule(&mut batch, &chain, of_this_machine(SOURCE).into_iter().chain([verdict(ACCEPT)]));
+        add_rule(batch, &chain, of_this_machine(SOURCE).into_iter().chain([verdict(ACCEPT)]));
     }
-    add_rule(&mut batch, &chain, goes_on().into_iter().chain([verdict(ACCEPT)]));
+    add_rule(batch, &chain, goes_on().into_iter().chain([verdict(ACCEPT)]));
     for way in [Way::Out, Way::In] {
         let (pod, _) = ends::<A>(way);
         if let Some(own) = own {
             let ours = within(pod, own, false);
             let strange = [pod(R0), look_up_not(&known, R0), verdict(DROP)];
-            add_rule(&mut batch, &chain, ours.into_iter().chain(strange));
+            add_rule(batch, &chain, ours.into_iter().chain(strange));
         }
-        add_rule(&mut batch, &chain, [pod(R0), look_up(&isolated::<A>(way), R0, Some(VERDICT))]);
+        add_rule(batch, &chain, [pod(R0), look_up(&isolated::<A>(way), R0, Some(VERDICT))]);
     }
-    for op in &policy::diff(&Policies::default(), policies) {
-        write(&mut batch, &table, op)?;
-    }
-    send(&batch.finalize())
+    Ok(())
 }
 
 /// Removes all of a family.
