@@ -187,8 +187,8 @@ fn list(items: Vec<Value>) -> Value {
 
 fn show(value: &Value, output: &Output) -> anyhow::Result<()> {
     match output {
-        Output::Yaml => print!("{}", String::from_utf8_lossy(&api::codec::yaml::encode(value))),
-        Output::Template(text) => print!("{}", template(text, value)?),
+        Output::Yaml => crate::tell(&String::from_utf8_lossy(&api::codec::yaml::encode(value))),
+        Output::Template(text) => crate::tell(&template(text, value)?),
         _ => {
             let mut out = Vec::new();
             let indent = serde_json::ser::PrettyFormatter::with_indent(b"    ");

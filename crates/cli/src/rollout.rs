@@ -143,7 +143,11 @@ pub(crate) fn rollout(command: &Rollout) -> anyhow::Result<()> {
                     let cause = past.cause.unwrap_or_else(|| "<none>".to_owned());
                     lines.push(vec![past.revision.to_string(), cause]);
                 }
-                print!("{}/{name}\n{}", singular(&row), Table::default().lines(&lines));
+                crate::tell(&format!(
+                    "{}/{name}\n{}",
+                    singular(&row),
+                    Table::default().lines(&lines)
+                ));
                 Ok(())
             }
         }

@@ -135,10 +135,7 @@ pub(crate) fn main(mut args: Args) -> anyhow::Result<()> {
     let layout = Layout::new(args.data_dir.as_deref());
     if let Some(pid) = layout.running() {
         if args.detach {
-            println!(
-                "The cluster in {} is running already (process {pid}).",
-                layout.dir().display()
-            );
+            say!("The cluster in {} is running already (process {pid}).", layout.dir().display());
             return Ok(());
         }
         bail!("the cluster in {} is running already (process {pid})", layout.dir().display());
@@ -173,7 +170,7 @@ fn run(args: &Args, layout: &Layout) -> anyhow::Result<()> {
 fn detach(args: &Args, layout: &Layout) -> anyhow::Result<()> {
     let node = args.wants_node().then_some(args.node_name.as_deref().unwrap_or_default());
     process::detach(layout, status::wait(layout, node))?;
-    println!("The cluster is ready. Try:\n  export KUBECONFIG={}", layout.kubeconfig().display());
-    println!("  kubectl get nodes");
+    say!("The cluster is ready. Try:\n  export KUBECONFIG={}", layout.kubeconfig().display());
+    say!("  kubectl get nodes");
     Ok(())
 }
