@@ -12,7 +12,7 @@ const CRATES: &[(&str, f64, &[&str])] = &[
     ("api", 28.9, &[]),
     ("wire", 0.1, &[]),
     ("auth", 1.25, &[]),
-    ("daemon", 2.65, &["auth"]),
+    ("daemon", 2.7, &["auth"]),
     ("client", 3.5, &["api", "wire", "daemon"]),
     ("store", 12.4, &["wire", "daemon"]),
     ("apiserver", 17.1, &["api", "wire", "auth", "daemon"]),

@@ -9,6 +9,8 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
+use rustix::fs::Advice;
+
 /// Where files are kept.
 pub trait Disk: Clone + Debug + Send + Sync + 'static {
     /// An open file.
@@ -105,6 +107,9 @@ pub trait DiskFile: Read + Write + Debug + Send {
     /// # Errors
     /// When the disk refuses; nothing is known about what was written since the last sync then.
     fn sync(&self) -> io::Result<()>;
+
+    /// Lets the machine take back the memory that has the file's first `bytes`, as far as they are synced.
+    fn uncache(&self, _bytes: u64) {}
 }
 
 /// The machine's own disk.
@@ -176,5 +181,9 @@ impl DiskFile for File {
 
     fn sync(&self) -> io::Result<()> {
         self.sync_data()
+    }
+
+    fn uncache(&self, bytes: u64) {
+        let _advice = rustix::fs::fadvise(self, 0, bytes.try_into().ok(), Advice::DontNeed);
     }
 }

@@ -348,6 +348,8 @@ impl<D: Disk> Log<D> {
         let needed = end + RECORD_BYTES;
         self.full = false;
         while needed + self.sizes.ahead_bytes > self.zeroed {
+            // Only a start reads the log. Its pages serve again for the zeros: new ones cost more than the sync, in a virtual machine.
+            self.file.uncache(self.synced as u64);
             let zeros = vec![0; self.sizes.ahead_bytes];
             let written = self.file.write_at(&zeros, self.zeroed as u64);
             self.full = written.as_ref().is_err_and(is_full);
