@@ -9,7 +9,6 @@ use anyhow::Context as _;
 use http::{Request, Response};
 use http_body::Body;
 use hyper::body::Incoming;
-use hyper::rt::Executor as _;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use hyper_util::service::TowerToHyperService;
@@ -25,7 +24,7 @@ use crate::channel::BoxError;
 use crate::context::Context;
 use crate::gathered::Gathered;
 use crate::tls::Peer;
-use crate::together::{Together, together};
+use crate::together::{self, Together};
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a connection may be without a request, and a request without the end of its head: as long as upstream
@@ -122,8 +121,7 @@ where
         // A token of its own: it is locked at each turn of the connection.
         let (acceptor, each, shutdown) =
             (acceptor.clone(), each.clone(), ctx.shutdown.child_token());
-        let (executor, turns) = together();
-        executor.clone().execute(async move {
+        together::spawn(&ctx.tasks, |executor| async move {
             let served = async {
                 stream.set_nodelay(true)?;
                 let (link, proved): (Box<dyn Link>, _) = match acceptor {
@@ -139,7 +137,6 @@ where
                 tracing::debug!(%peer, error = format!("{error:#}"), "connection ended");
             }
         });
-        ctx.tasks.job(turns);
     }
 }
 
@@ -240,7 +237,7 @@ mod tests {
         };
         let (mut client, server) = tokio::io::duplex(1 << 16);
         let service = tower::service_fn(answer);
-        let (executor, turns) = together();
+        let (executor, turns) = together::together();
         let served = http(
             Box::new(server),
             TowerToHyperService::new(service),

@@ -16,6 +16,10 @@ use futures::future::{BoxFuture, CatchUnwind};
 use futures::stream::FuturesUnordered;
 use futures::task::AtomicWaker;
 use futures::{FutureExt as _, StreamExt as _};
+use hyper::rt::Executor as _;
+use tokio::runtime::{Handle, RuntimeFlavor};
+
+use crate::Tasks;
 
 /// After so long other tasks have their turn.
 const TURN: Duration = Duration::from_millis(1);
@@ -26,22 +30,40 @@ const SHARING_MAX: usize = 64;
 
 type Job = BoxFuture<'static, ()>;
 
+/// Runs the connection that `serve` makes with an executor for its streams. On a runtime of one thread nobody is woken: there
+/// they are tasks, and a connection of HTTP/1 is spared the turns.
+pub(crate) fn spawn<F>(tasks: &Tasks, serve: impl FnOnce(Together) -> F)
+where
+    F: Future<Output = ()> + Send + 'static,
+{
+    if Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread {
+        tasks.job(serve(Together(None)));
+    } else {
+        let (executor, turns) = together();
+        executor.clone().execute(serve(executor));
+        tasks.job(turns);
+    }
+}
+
 /// An executor for one connection, and what runs the futures that it is given.
 pub(crate) fn together() -> (Together, Turns) {
     // No more wait in it than a connection may have streams.
     let (executor, given) = mpsc::unbounded();
     let (jobs, bell) = Default::default();
-    (Together(executor), Turns { given, jobs, bell, busy_until: Instant::now() })
+    (Together(Some(executor)), Turns { given, jobs, bell, busy_until: Instant::now() })
 }
 
-/// Hands futures to [`Turns`].
+/// Hands futures to [`Turns`], if there are any.
 #[derive(Clone)]
-pub(crate) struct Together(mpsc::UnboundedSender<Job>);
+pub(crate) struct Together(Option<mpsc::UnboundedSender<Job>>);
 
 impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Together {
     fn execute(&self, job: F) {
-        // Fails only while the runtime shuts down.
-        let _dropped = self.0.unbounded_send(Box::pin(job));
+        match &self.0 {
+            // Fails only while the runtime shuts down.
+            Some(turns) => drop(turns.unbounded_send(Box::pin(job))),
+            None => drop(tokio::spawn(job)),
+        }
     }
 }
 
@@ -120,7 +142,6 @@ impl Future for Turns {
 
 #[cfg(test)]
 mod tests {
-    use hyper::rt::Executor as _;
     use tokio::sync::oneshot;
     use tokio::task::Id;
 
