@@ -23,7 +23,7 @@ pub(crate) fn escaped(name: &str) -> String {
     signs.iter().fold(name.to_owned(), |name, (sign, word)| name.replace(sign, word))
 }
 
-/// A value as an expression sees it: fields by their escaped names, and none that the schema does not know.
+/// A value as an expression sees it: fields by their escaped names.
 fn seen(s: &Value, v: &Value) -> Val {
     match v.opened() {
         Value::Object(_) if is_embedded(s) => whole(s, v),
@@ -33,7 +33,7 @@ fn seen(s: &Value, v: &Value) -> Val {
                 Some(_) if child.is_null() => None,
                 Some(p) => Some((escaped(key), seen(p, child))),
                 None if rest.as_object().is_some() => Some((key.to_owned(), seen(rest, child))),
-                None => None,
+                None => Some(unknown(key, child)),
             });
             Val::map(with_words(s, entries.collect()), false)
         }
@@ -46,6 +46,11 @@ fn seen(s: &Value, v: &Value) -> Val {
         Value::Int(whole) if s["type"].text() == "number" => Val::Double(*whole as f64),
         other => other.into(),
     }
+}
+
+/// A preserved field that the schema does not know: no expression can name it, but it counts when objects are compared.
+fn unknown(key: &str, value: &Value) -> (String, Val) {
+    (format!("?{key}"), value.into())
 }
 
 /// Fields named as the language's own words are known by these, too: `self.namespace`.
@@ -73,7 +78,9 @@ fn whole(s: &Value, v: &Value) -> Val {
     let more = more.filter_map(|(key, p)| Some((key.to_owned(), seen(p, v["metadata"].get(key)?))));
     let metadata = ("metadata".to_owned(), Val::map(names.chain(more), false));
     let kind = ["apiVersion", "kind"].map(|key| (key.to_owned(), Val::from(&v[key])));
-    Val::map(with_words(s, known.chain(kind).chain([metadata]).collect()), false)
+    let rest = v.members().filter(|(key, _)| is_embedded(s) && !s["properties"].has(key));
+    let rest = rest.map(|(key, child)| unknown(key, child));
+    Val::map(with_words(s, known.chain(kind).chain([metadata]).chain(rest).collect()), false)
 }
 
 /// Whether a schema has such rules anywhere.
@@ -230,6 +237,21 @@ mod tests {
         );
         let (old, new) = (json!({"x": 5, "y": 1}), json!({"x": 4, "y": 1}));
         assert_eq!(found(&new, Some(&old)), [r#"spec.x: Invalid value: x may only grow"#]);
+    }
+
+    #[test]
+    fn what_may_not_change_includes_its_preserved_fields() {
+        for embedded in [false, true] {
+            let s = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true,
+                "x-kubernetes-embedded-resource": embedded, RULES: [{"rule": "self == oldSelf"}]});
+            let old = json!({"apiVersion": "v1", "kind": "K", "a": {"b": [1]}});
+            let new = json!({"apiVersion": "v1", "kind": "K", "a": {"b": [2]}});
+            for (v, refused) in [(&old, 0), (&new, 1)] {
+                let mut errs = FieldErrors::new();
+                check("spec", &s, (v, Some(&old)), &mut errs);
+                assert_eq!(errs.iter().count(), refused, "{v}, embedded: {embedded}");
+            }
+        }
     }
 
     #[test]
