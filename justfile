@@ -101,6 +101,15 @@ boot-systemd: released
     bash -c 'source deploy/packages.sh && install_missing debootstrap "${TEST_PACKAGES[@]}" && fetch_vm_kernel && fetch_vm_debian'
     {{night}} boot
 
+# the store, the API server and the Ingress controller, built for the work they do most, in target/tuned (twenty minutes)
+tune:
+    deploy/tune.sh
+
+# the benchmarks of the API server and of the Ingress controller, with what `just tune` has built; KUBERNETES_BIN as below
+bench-tuned seconds="3":
+    crates/apiserver/examples/bench.sh "{{target}}/tuned" {{seconds}}
+    crates/ingress/examples/bench.sh "{{target}}/tuned"
+
 # find out anew which code the linker puts aside, when idle memory has grown (root)
 cold-code:
     bash -c 'source deploy/packages.sh && install_missing valgrind "${NODE_PACKAGES[@]}"'
