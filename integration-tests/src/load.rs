@@ -10,6 +10,7 @@ use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout_at};
 
 use crate::Seen;
 use crate::members::soon;
@@ -20,6 +21,8 @@ const CLIENTS: usize = 4;
 const PAUSE: Duration = Duration::from_millis(5);
 /// How long an answer may take.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+/// How the failure of a request begins whose connection a server had taken.
+const TAKEN: &str = "connected";
 
 /// A load that goes on until it is stopped.
 pub struct Load {
@@ -33,8 +36,10 @@ pub struct Load {
 /// # Errors
 /// When there is none, or its status is not 200.
 pub async fn fetch(address: &str, path: &str) -> anyhow::Result<String> {
+    let deadline = Instant::now() + ANSWER_TIMEOUT;
+    let connected = timeout_at(deadline, TcpStream::connect(address)).await;
+    let mut stream = connected.context("no connection in time")?.context("connect")?;
     let asking = async {
-        let mut stream = TcpStream::connect(address).await.context("connect")?;
         let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await.context("send")?;
         let mut answer = String::new();
@@ -42,7 +47,7 @@ pub async fn fetch(address: &str, path: &str) -> anyhow::Result<String> {
         ensure!(answer.starts_with("HTTP/1.1 200 "), "answer {answer:?}");
         Ok(answer)
     };
-    tokio::time::timeout(ANSWER_TIMEOUT, asking).await.context("no answer in time")?
+    timeout_at(deadline, asking).await.context("no answer in time").flatten().context(TAKEN)
 }
 
 /// Puts a Service before the demo pods of `app`, and returns its address once it answers.
@@ -56,9 +61,7 @@ pub async fn expose(seen: &Seen, app: &str) -> anyhow::Result<String> {
     let service = seen.until("the Service", |seen| seen.one::<Service>("default", app)).await?;
     let ip = service["spec"]["clusterIP"].as_str().context("no cluster IP")?;
     let address = format!("{ip}:8080");
-    // A connection that is older than the rules may hang.
-    let ask = async || tokio::time::timeout(Duration::from_secs(1), fetch(&address, "/")).await?;
-    soon("the Service answers", ask).await?;
+    soon("the Service answers", async || fetch(&address, "/").await).await?;
     Ok(address)
 }
 
@@ -91,12 +94,22 @@ impl Load {
         self.answered.load(Ordering::Relaxed)
     }
 
-    /// Stops, and prints how many requests failed `during` a fault that takes backends away.
-    pub async fn report(self, during: &str) {
-        match self.stop().await {
-            Ok(answered) => println!("{during}: {answered} requests, none failed"),
-            Err(failures) => println!("{during}: {failures}"),
-        }
+    /// Stops, and prints how many requests failed `during` a fault that kills backends.
+    ///
+    /// # Errors
+    /// When any failed but those that a backend had taken when it died.
+    pub async fn report(self, during: &str) -> anyhow::Result<()> {
+        let (answered, failures) = self.end().await;
+        println!("{during}: {answered} requests answered, {} failed {failures:?}", failures.len());
+        let taken = failures.iter().all(|failure| failure.starts_with(TAKEN));
+        ensure!(taken && failures.len() <= CLIENTS, "requests failed: {during}");
+        Ok(())
+    }
+
+    async fn end(self) -> (u64, Vec<String>) {
+        self.stop.store(true, Ordering::Relaxed);
+        let failures = self.clients.join_all().await.concat();
+        (self.answered.load(Ordering::Relaxed), failures)
     }
 
     /// Stops, and returns how many requests were answered.
@@ -104,9 +117,7 @@ impl Load {
     /// # Errors
     /// When any request failed, with the reasons.
     pub async fn stop(self) -> anyhow::Result<u64> {
-        self.stop.store(true, Ordering::Relaxed);
-        let failures = self.clients.join_all().await.concat();
-        let answered = self.answered.load(Ordering::Relaxed);
+        let (answered, failures) = self.end().await;
         ensure!(
             failures.is_empty(),
             "{} requests failed beside {answered} answered: {:?}",

@@ -141,7 +141,8 @@ async fn full_disk(disk: &Path) -> anyhow::Result<()> {
     tokio::time::sleep(FULL).await;
     fillers.iter().try_for_each(std::fs::remove_file)?;
     written(&seen.client, "free", true).await?;
-    load.report("the only node has a full disk, and may evict its pods").await;
+    // Then the Service has no healthy backend.
+    let _evicted = load.report("the only node has a full disk, and may evict its pods").await;
 
     let template =
         &mut seen.one::<Deployment>("default", "web").context("no deployment")?["spec"]["template"];

@@ -183,7 +183,7 @@ async fn lab() -> anyhow::Result<()> {
         })?;
     }
     acknowledged.push(faults::written(&client, "two-of-three", true).await?);
-    load.report("a worker is cut off and a member killed, with their backends").await;
+    load.report("a worker is cut off and a member killed, with their backends").await?;
 
     power_cut(&docker, ip).await?;
     acknowledged.push(faults::written(&client, "skewed", true).await?);
@@ -226,7 +226,7 @@ async fn power_cut(docker: &Docker, ip: &str) -> anyhow::Result<()> {
         ensure!(beat > jiff::Timestamp::now(), "{beat}");
         Ok(())
     })?;
-    load.report("pods come back, with a wrong clock and old certificates").await;
+    load.report("pods come back, with a wrong clock and old certificates").await?;
     Ok(())
 }
 

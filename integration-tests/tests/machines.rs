@@ -223,7 +223,7 @@ async fn survives() -> anyhow::Result<()> {
 
     let load = Load::start(&address);
     partition(&back, &client).await?;
-    load.report("a member and its backend are cut off").await;
+    load.report("a member and its backend are cut off").await?;
     drop((worker, more, second, third));
     Ok(())
 }

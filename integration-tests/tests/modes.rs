@@ -25,6 +25,7 @@ use testkit::fake_api::FakeApi;
 use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
 
+mod early;
 mod host_ports;
 mod ipv6;
 mod local;
@@ -48,7 +49,7 @@ const TAKEOVER_MAX: Duration = Duration::from_secs(2);
 type Case = (&'static str, fn(Mode));
 
 /// What every mode does.
-const CASES: [Case; 11] = [
+const CASES: [Case; 13] = [
     ("Services reach their pods, and refuse without", reach),
     ("traffic that is to stay on a node is that of outsiders", local::insiders),
     ("a balancer serves its source ranges only", local::source_ranges),
@@ -56,6 +57,8 @@ const CASES: [Case; 11] = [
     ("a client keeps its pod", affinity),
     ("a UDP client follows its Service", datagrams),
     ("connections survive what happens to other pods and to their own", connections),
+    ("a client that comes before its Service reaches it", early::new_service),
+    ("a pod that has just died costs no client its connection", early::dead_pod),
     ("NetworkPolicies hold for clients of Services", policies),
     ("host ports lead to their pods", host_ports::host_ports),
     ("the daemon follows the objects, and is killed", daemon),
@@ -81,6 +84,8 @@ pub(crate) fn trials() -> Vec<Trial> {
             ("root_modes_nftables", || {
                 cases(Mode::Nftables);
                 alone(many);
+                alone(early::limits);
+                alone(early::silent_pod);
                 Ok(())
             }),
         ),
@@ -547,7 +552,11 @@ fn many() {
         assert!(ask_often(CLUSTER, 81).iter().all(|answer| answer.0 == 5), "one of {count}");
     }
     served.set(Model::default());
-    assert!(!rules().contains("svc-") && !rules().contains("10.96."));
+    assert!(
+        !rules().contains("svc-")
+            && !rules().contains("10.96.0.9")
+            && !rules().contains("10.96.1.")
+    );
 }
 
 /// Whom a client finds at the balancer's address: the last byte of a machine's address.

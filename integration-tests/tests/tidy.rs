@@ -19,9 +19,9 @@ const CRATES: &[(&str, f64, &[&str])] = &[
     ("scheduler", 8.0, &["api", "client", "daemon", "wire"]),
     ("controller-manager", 12.7, &["api", "client", "daemon", "auth", "wire"]),
     ("node-agent", 19.75, &["api", "client", "daemon", "auth", "wire"]),
-    ("proxy", 6.4, &["api", "client", "daemon"]),
+    ("proxy", 6.55, &["api", "client", "daemon"]),
     ("dns", 1.35, &["api", "client", "daemon"]),
-    ("ingress", 1.5, &["api", "client", "daemon"]),
+    ("ingress", 1.55, &["api", "client", "daemon"]),
     (
         "cli",
         9.25,

@@ -1,15 +1,24 @@
-//! Forgets UDP flows that lead to pods which are gone, and connections that wait for a silent node.
+//! Forgets UDP flows that lead to pods which are gone, and connections that wait for one.
 //!
 //! The kernel decides where a flow goes when it begins, and a UDP client that never stops never begins anew. What is
 //! stale is decided purely; the kernel's own list is read and shortened over netlink.
 
+use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use daemon::Context;
+use parking_lot::Mutex;
+use tokio::sync::watch;
 
 use crate::model::{Address, Front, Model, Protocol};
 use crate::netlink::{self, NETLINK_NETFILTER, attribute};
 use crate::nft::Family;
-use crate::routes::{Range, base};
-use anyhow::Context as _;
+
+/// Between two looks for clients who wait. They repeat their first packet after a second.
+const WAITING_PAUSE: Duration = Duration::from_millis(250);
 
 /// A flow as the kernel remembers it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -71,31 +80,79 @@ pub fn forget<A: Family>(fronts: &[Front<A>], model: &Model<A>) -> anyhow::Resul
     if fronts.is_empty() {
         return Ok(0);
     }
-    remove::<A>(|attributes| {
+    remove::<A>(&[], |attributes| {
         flow(attributes, Protocol::Udp).filter(|flow| is_stale(flow, fronts, model))
     })
 }
 
-/// Removes the TCP connections to `pods` that have had no answer yet, and says how many.
-pub(crate) fn forget_unanswered<A: Family>(pods: &[Range]) -> anyhow::Result<usize> {
-    const STATUS: u16 = 3;
-    const SEEN_REPLY: u32 = 2;
-    if !pods.iter().any(|range| A::of(range.0).is_some()) {
-        return Ok(0);
+/// Lets clients who wait for a pod that has left their Service get another one when they repeat their first packet.
+pub(crate) struct Waiting<A> {
+    /// Since the kernel's list was last read.
+    left: Arc<Mutex<BTreeSet<A>>>,
+    wake: watch::Sender<()>,
+}
+
+impl<A: Family> Waiting<A> {
+    pub(crate) fn start(ctx: &Context) -> Self {
+        let (left, (wake, mut woken)) = (Arc::<Mutex<BTreeSet<A>>>::default(), watch::channel(()));
+        let (noted, tasks) = (left.clone(), ctx.tasks.clone());
+        ctx.tasks.job(async move {
+            while woken.changed().await.is_ok() {
+                let pods = std::mem::take(&mut *noted.lock());
+                if let Ok(Err(error)) = tasks.blocking(move || forget_unanswered(&pods)).await {
+                    tracing::warn!(error = format!("{error:#}"), "unanswered flows not forgotten");
+                }
+                tokio::time::sleep(WAITING_PAUSE).await;
+            }
+        });
+        Self { left, wake }
     }
-    remove::<A>(|attributes| {
+
+    /// To be called when no rule leads to these `pods` any more.
+    pub(crate) fn release(&self, pods: BTreeSet<A>) {
+        if !pods.is_empty() {
+            self.left.lock().extend(pods);
+            self.wake.send_replace(());
+        }
+    }
+}
+
+/// The pods that have left a front of TCP between two models.
+pub(crate) fn left<A: Address>(old: &Model<A>, new: &Model<A>) -> BTreeSet<A> {
+    let mut left = BTreeSet::new();
+    for (front, before) in &old.fronts {
+        if let Front::Address(_, Protocol::Tcp, _) | Front::NodePort(Protocol::Tcp, _) = front {
+            let after = new.fronts.get(front).into_iter().flat_map(|after| &after.targets);
+            let stay: BTreeSet<A> = after.map(|target| target.address).collect();
+            left.extend(before.targets.iter().map(|t| t.address).filter(|pod| !stay.contains(pod)));
+        }
+    }
+    left
+}
+
+/// Removes the TCP connections to `pods` that have had no answer yet, and says how many.
+fn forget_unanswered<A: Family>(pods: &BTreeSet<A>) -> anyhow::Result<usize> {
+    const STATUS: u16 = 3;
+    const STATUS_MASK: u16 = 26;
+    const SEEN_REPLY: u32 = 2;
+    // Since Linux 5.15 the kernel lists no others.
+    let only = [(STATUS, 0), (STATUS_MASK, SEEN_REPLY)];
+    let only = only.map(|(kind, bits)| netlink::written(kind, &bits.to_be_bytes())).concat();
+    remove::<A>(&only, |attributes| {
         let status = u32::from_be_bytes(attribute(attributes, STATUS)?.1.try_into().ok()?);
         let flow = flow::<A>(attributes, Protocol::Tcp)?;
-        let there = pods.iter().any(|range| base(flow.answers.0.into(), range.1) == range.0);
-        (there && status & SEEN_REPLY == 0).then_some(flow)
+        (pods.contains(&flow.answers.0) && status & SEEN_REPLY == 0).then_some(flow)
     })
 }
 
-/// Removes the flows that `pick` reads out of the kernel's list.
-fn remove<A: Family>(pick: impl FnMut(&[u8]) -> Option<Flow<A>>) -> anyhow::Result<usize> {
+/// Removes the flows that `pick` reads out of the kernel's list, which the attributes in `only` shorten.
+fn remove<A: Family>(
+    only: &[u8],
+    pick: impl FnMut(&[u8]) -> Option<Flow<A>>,
+) -> anyhow::Result<usize> {
     // What a message begins with: the family of addresses.
     let family = [A::PROTOCOL as u8, 0, 0, 0];
-    let request = netlink::message(CTNETLINK | GET, netlink::DUMP, family, &[]);
+    let request = netlink::message(CTNETLINK | GET, netlink::DUMP, family, only);
     let stale = netlink::list(&netlink::ask(NETLINK_NETFILTER, &request, 1)?, pick)
         .context("read flows")?;
     for flow in &stale {

@@ -114,6 +114,7 @@ async fn forward(config: &Config, channel: Channel, ctx: Context) -> anyhow::Res
             }
         }
         last_zone.clone_from(&zone);
+        last_silent.clone_from(&silent);
         let place = Place { node: &config.node_name, zone: zone.as_deref(), silent: &silent };
         let (four, six): (Vec<_>, Vec<_>) =
             keys.iter().map(|key| asked(&cache, key, place, &own)).unzip();
@@ -139,10 +140,6 @@ async fn forward(config: &Config, channel: Channel, ctx: Context) -> anyhow::Res
             written = result.is_ok();
             let pending = force.pending() || force_six.pending();
             wait = retry_after(result, &mut backoff, &ctx).or(pending.then_some(PENDING));
-        }
-        if written && silent != last_silent {
-            silence::release_clients(&cache, &silent, &ctx);
-            last_silent = silent;
         }
         tokio::select! {
             () = ctx.shutdown.cancelled() => {}

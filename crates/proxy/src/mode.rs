@@ -11,7 +11,7 @@ use crate::config::{Config, first};
 use crate::fronts::Fronts;
 use crate::ipvs::{self, Ipvs};
 use crate::model::{Cidr, Model, range};
-use crate::nft::Family;
+use crate::nft::{Family, Networks};
 use crate::relay::{self, Relay};
 use crate::{conntrack, nft, routes, ruleset};
 
@@ -31,10 +31,11 @@ pub enum Mode {
 /// A mode at work in one address family.
 pub struct Force<A = Ipv4Addr> {
     with: With<A>,
-    /// The range of the cluster's pods; none if it does not have this family.
-    pods: Option<Cidr<A>>,
+    /// None if the cluster does not have this family.
+    networks: Option<Networks<A>>,
     /// What the kernel has been told by [`Force::set_neighbours`].
     neighbours: BTreeSet<A>,
+    waiting: conntrack::Waiting<A>,
     node: Handle,
     ctx: Context,
 }
@@ -62,12 +63,13 @@ impl<A: Family> Force<A> {
     async fn new(config: &Config, node: Handle, ctx: &Context) -> anyhow::Result<Self> {
         let [pods, services] =
             [&config.pod_cidr, &config.service_cidr].map(|all| all.split(',').find_map(range::<A>));
-        let neighbours = BTreeSet::new();
+        let (neighbours, waiting) = (BTreeSet::new(), conntrack::Waiting::start(ctx));
         let Some(services) = services else {
             return Ok(Self {
                 with: With::Nftables,
-                pods: None,
+                networks: None,
                 neighbours,
+                waiting,
                 node,
                 ctx: ctx.clone(),
             });
@@ -86,7 +88,8 @@ impl<A: Family> Force<A> {
             Mode::Ipvs => With::Ipvs(Ipvs::new(&config.ipvs_scheduler, ctx).await?),
             Mode::Userspace => With::Userspace(Relay::new(services, source, ctx).await?),
         };
-        Ok(Self { with, pods, neighbours, node, ctx: ctx.clone() })
+        let networks = pods.map(|pods| Networks { pods, services });
+        Ok(Self { with, networks, neighbours, waiting, node, ctx: ctx.clone() })
     }
 
     /// Serves `fronts`. `change` is how they differ from what was served before; where that is not known, as after a start or a
@@ -100,7 +103,7 @@ impl<A: Family> Force<A> {
         fronts: &Fronts<A>,
         nodes: &BTreeSet<A>,
     ) -> anyhow::Result<()> {
-        let Some(pods) = self.pods else { return Ok(()) };
+        let Some(networks) = self.networks else { return Ok(()) };
         let (old, new) = match change {
             Some((old, new)) => (Some(old), new),
             None => {
@@ -110,8 +113,9 @@ impl<A: Family> Force<A> {
         };
         let ctx = self.ctx.clone();
         let write = async |old: Option<Model<A>>, new: Model<A>, balance: bool| {
-            ctx.tasks.blocking(move || self::write(old.as_ref(), &new, pods, balance)).await?
+            ctx.tasks.blocking(move || self::write(old.as_ref(), &new, networks, balance)).await?
         };
+        let left = old.as_ref().map(|old| conntrack::left(old, &new)).unwrap_or_default();
         let host_ports = new.clone().only(true);
         match &mut self.with {
             With::Nftables => write(old, new, true).await?,
@@ -135,11 +139,12 @@ impl<A: Family> Force<A> {
                     served.fronts.values_mut().filter(|b| b.insiders_only && b.sources.is_empty())
                 {
                     let nodes = nodes.iter().map(|base| Cidr { base: *base, prefix });
-                    backend.sources = nodes.chain([pods]).collect();
+                    backend.sources = nodes.chain([networks.pods]).collect();
                 }
                 relay.set(served, nodes).await?;
             }
         }
+        self.waiting.release(left);
         for pod in host_ports.fronts.values().flat_map(|backend| &backend.targets) {
             // IPv6 has no such switch.
             let IpAddr::V4(pod) = pod.address.into() else { continue };
@@ -157,7 +162,7 @@ impl<A: Family> Force<A> {
     /// When the kernel refuses.
     pub async fn set_neighbours(&mut self, nodes: &[IpAddr]) -> anyhow::Result<()> {
         let new: BTreeSet<A> = nodes.iter().copied().filter_map(A::of).collect();
-        if self.pods.is_none() || new == self.neighbours {
+        if self.networks.is_none() || new == self.neighbours {
             return Ok(());
         }
         let old = std::mem::replace(&mut self.neighbours, new.clone());
@@ -194,12 +199,12 @@ pub async fn cleanup(ctx: &Context) -> anyhow::Result<()> {
 fn rules<A: Family>(
     old: Option<&Model<A>>,
     new: &Model<A>,
-    pods: Cidr<A>,
+    networks: Networks<A>,
     balance: bool,
 ) -> anyhow::Result<()> {
     let rules = ruleset::ruleset(new, balance);
     match old {
-        None => nft::rebuild(&rules, pods),
+        None => nft::rebuild(&rules, networks),
         Some(old) => nft::apply(&ruleset::diff(&ruleset::ruleset(old, balance), &rules)),
     }
 }
@@ -208,10 +213,10 @@ fn rules<A: Family>(
 fn write<A: Family>(
     old: Option<&Model<A>>,
     new: &Model<A>,
-    pods: Cidr<A>,
+    networks: Networks<A>,
     balance: bool,
 ) -> anyhow::Result<()> {
-    rules(old, new, pods, balance)?;
+    rules(old, new, networks, balance)?;
     match conntrack::forget(&conntrack::changed(old, new), new) {
         Ok(0) => {}
         Ok(flows) => tracing::debug!(flows, "stale flows forgotten"),

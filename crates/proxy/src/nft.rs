@@ -19,6 +19,7 @@ use crate::model::{Address, Cidr, Front, Protocol, Target};
 use crate::netlink;
 use crate::ruleset::{self, DRAWN_TARGETS_MAX, List, Lot, Op, Ruleset, Verdict};
 
+mod again;
 mod expressions;
 mod fixed;
 mod hooks;
@@ -413,15 +414,28 @@ struct Writer<'a> {
     next_id: u32,
 }
 
+/// The cluster's addresses in one family.
+#[derive(Debug, Clone, Copy)]
+pub struct Networks<A = Ipv4Addr> {
+    /// Of pods.
+    pub pods: Cidr<A>,
+    /// Of Services.
+    pub services: Cidr<A>,
+}
+
 /// Replaces all our rules by `rules`, in one transaction.
 ///
 /// # Errors
 /// When the kernel refuses, with the errno it gave.
-pub fn rebuild<A: Family>(rules: &Ruleset<A>, pods: Cidr<A>) -> anyhow::Result<()> {
-    hooks::replace::<A>(TABLE, |batch, table| fill(Writer::new(batch, table), rules, pods))
+pub fn rebuild<A: Family>(rules: &Ruleset<A>, networks: Networks<A>) -> anyhow::Result<()> {
+    hooks::replace::<A>(TABLE, |batch, table| fill(Writer::new(batch, table), rules, networks))
 }
 
-fn fill<A: Family>(mut writer: Writer, rules: &Ruleset<A>, pods: Cidr<A>) -> anyhow::Result<()> {
+fn fill<A: Family>(
+    mut writer: Writer,
+    rules: &Ruleset<A>,
+    networks: Networks<A>,
+) -> anyhow::Result<()> {
     let both = [true, false];
     let fronts = both.iter().flat_map(|addresses| both.map(|s| Set::fronts::<A>(*addresses, s)));
     let lists = [List::Marked, List::MarkedOutsiders, List::Drawn, List::InsidersOnly, List::IfOwn]
@@ -432,7 +446,7 @@ fn fill<A: Family>(mut writer: Writer, rules: &Ruleset<A>, pods: Cidr<A>) -> any
     for set in fronts.chain(lists).chain(others).chain(targets.map(Set::targets::<A>)) {
         writer.set(&set, Part::New);
     }
-    fixed::add(writer.batch, writer.table, pods);
+    fixed::add(writer.batch, writer.table, networks);
     ruleset::diff(&Ruleset::default(), rules).iter().try_for_each(|op| writer.write(op))
 }
 
@@ -593,9 +607,11 @@ fn within<A: Family>(end: fn(u32) -> Expr, range: Cidr<A>, not: bool) -> [Expr; 
 }
 
 /// Sends a packet to one of so many targets of the front that is in the first registers, if a map has them.
-fn draw<A: Family>(count: u32, of: Targets) -> [Expr; 3] {
-    let target = look_up(&Set::targets::<A>(of), R0, Some(R0));
-    [random(count, after::<A>() + 2), target, new_destination::<A>()]
+fn draw<A: Family>(count: u32, of: Targets) -> impl Iterator<Item = Expr> {
+    let lot = after::<A>() + 2;
+    let target = [random(count, lot), look_up(&Set::targets::<A>(of), R0, Some(R0))];
+    let choice = (count > 1).then(|| again::allow(lot));
+    target.into_iter().chain(choice.into_iter().flatten()).chain([new_destination::<A>()])
 }
 
 fn send_to<A: Family>(target: &Target<A>) -> [Expr; 3] {

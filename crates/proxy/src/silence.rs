@@ -4,7 +4,7 @@
 //! serves. [`Misses`] decides, purely. A node that is alone does nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;
 
 use client::Cache;
@@ -13,8 +13,8 @@ use k8s_openapi::api::core::v1::Node;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, ipproto, socket_with};
 use tokio::sync::watch;
 
+use crate::Config;
 use crate::changes::{follow, same_node};
-use crate::{Config, conntrack, network};
 
 /// How long an answer may take; then the next round begins.
 const ROUND: Duration = Duration::from_millis(400);
@@ -38,18 +38,6 @@ pub(crate) fn start(cache: &Cache, config: &Config, ctx: &Context) -> watch::Rec
         ctx.tasks.endless("silent nodes", run(cache.clone(), config.node_name.clone(), tell));
     }
     told
-}
-
-/// Lets clients who wait for a pod of a silent node get another one when they repeat their first packet.
-pub(crate) fn release_clients(cache: &Cache, silent: &[String], ctx: &Context) {
-    let nodes = silent.iter().filter_map(|name| cache.get::<Node>("", name));
-    let pods: Vec<_> = nodes.flat_map(|node| network::ranges(&node)).collect();
-    ctx.tasks.blocking(move || {
-        let four = conntrack::forget_unanswered::<Ipv4Addr>(&pods);
-        if let Err(error) = four.and(conntrack::forget_unanswered::<Ipv6Addr>(&pods)) {
-            tracing::warn!(error = format!("{error:#}"), "flows to silent nodes not forgotten");
-        }
-    });
 }
 
 async fn run(cache: Cache, own: String, tell: watch::Sender<Vec<String>>) {
@@ -172,6 +160,8 @@ impl Misses {
 
 #[cfg(test)]
 mod tests {
+    use std::net::Ipv6Addr;
+
     use super::*;
 
     fn node(last: u8) -> IpAddr {

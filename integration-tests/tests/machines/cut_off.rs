@@ -77,6 +77,6 @@ pub(super) async fn worker() -> anyhow::Result<()> {
     ensure!(old.unwrap_or_default().is_empty(), "db-0 runs twice");
     renewed(&seen, "web", 1, &web).await?;
     println!("{} requests since the loss was noticed, none failed", healing.stop().await?);
-    throughout.report("a worker with one of two backends is cut off").await;
+    throughout.report("a worker with one of two backends is cut off").await?;
     Ok(())
 }

@@ -6,6 +6,7 @@ use std::sync::mpsc::{TrySendError, sync_channel};
 
 use proxy::mode::Mode;
 use proxy::model::{Cidr, Masquerade};
+use proxy::nft::Networks;
 
 use super::space::{Space, TIMEOUT, ask};
 use super::{CLUSTER, Served, five_hears_six, model, rules};
@@ -20,8 +21,9 @@ pub(super) fn services() {
     let model = model(&[&five.serve()], None, Masquerade::Always);
     Served::new(Mode::Nftables).set(model.clone());
     let rules = proxy::ruleset::ruleset(&model, true);
+    let services = Cidr { base: CLUSTER, prefix: 16 };
     meanwhile(
-        || proxy::nft::rebuild(&rules, PODS),
+        || proxy::nft::rebuild(&rules, Networks { pods: PODS, services }),
         || {
             let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
             socket.set_read_timeout(Some(TIMEOUT)).unwrap();

@@ -85,7 +85,7 @@ pub(super) fn mask(register: u32, bits: &[u8]) -> Expr {
 }
 
 /// Keeps only `bits` of a register, and then flips some.
-fn bitwise(register: u32, bits: &[u8], flipped: &[u8]) -> Expr {
+pub(super) fn bitwise(register: u32, bits: &[u8], flipped: &[u8]) -> Expr {
     let length = u32::try_from(bits.len()).unwrap_or(0);
     Expr {
         bytes: vec![

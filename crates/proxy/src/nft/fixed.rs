@@ -6,8 +6,8 @@ use super::expressions::{
     of_another, of_this_machine, payload, protocol, refuse, source,
 };
 use super::{
-    Batch, Chain, ChainType, Expr, Family, Hook, MsgType, R0, R1, REFUSE, ROOM, Set, Table,
-    Targets, VERDICT, Value, add_rule, after, change, draw, hooks, policies, within,
+    Batch, Chain, ChainType, Expr, Family, Hook, MsgType, Networks, R0, R1, REFUSE, ROOM, Set,
+    Table, Targets, VERDICT, Value, add_rule, after, again, change, draw, hooks, policies, within,
 };
 use crate::model::{Cidr, Protocol};
 use crate::network::{FROM_POD, TUNNEL};
@@ -19,11 +19,12 @@ const MARK: u32 = 0x4000;
 const FILTER: i32 = 0;
 
 /// Adds all of them to a table that has its sets.
-pub(super) fn add<A: Family>(batch: &mut Batch, table: &Table, pods: Cidr<A>) {
+pub(super) fn add<A: Family>(batch: &mut Batch, table: &Table, networks: Networks<A>) {
+    let Networks { pods, services } = networks;
     add_hooks(batch, table, pods);
     add_routing_mark(batch, table, pods);
     add_masquerade(batch, table, pods);
-    add_refusals::<A>(batch, table);
+    add_refusals(batch, table, services);
 }
 
 /// The chain that sends clients to pods, at addresses or at ports of the node.
@@ -163,15 +164,17 @@ fn leaving<A: Family>(pods: Cidr<A>) -> impl Iterator<Item = Expr> {
     within(source::<A>, pods, false).into_iter().chain(within(destination::<A>, pods, true))
 }
 
-/// Refuses connections to Services that nobody serves.
-fn add_refusals<A: Family>(batch: &mut Batch, table: &Table) {
+/// Refuses connections to Services that nobody serves, and keeps the first refusal of a pod from its client.
+fn add_refusals<A: Family>(batch: &mut Batch, table: &Table, services: Cidr<A>) {
     let refusals = Chain::new(REFUSE, table);
     batch.add(&refusals, MsgType::Add);
     let tcp = [protocol(R0), compare(R0, &[Protocol::Tcp.number()], false), refuse::<A>(true)];
     add_rule(batch, &refusals, tcp);
     add_rule(batch, &refusals, [refuse::<A>(false)]);
+    let try_again = again::add::<A>(batch, table);
     for hook in [Hook::Forward, Hook::Out, Hook::In] {
         let chain = hooks::once(batch, table, (ChainType::Filter, hook, FILTER));
+        add_rule(batch, &chain, try_again());
         add_rule(
             batch,
             &chain,
@@ -180,5 +183,11 @@ fn add_refusals<A: Family>(batch: &mut Batch, table: &Table) {
         add_rule(batch, &chain, verdict_of::<A>(true, false));
         let port = verdict_of::<A>(false, false);
         add_rule(batch, &chain, of_this_machine(DESTINATION).into_iter().chain(port));
+        // A Service that is not known here yet. If its flow were remembered, the client's repetitions would miss the pods too.
+        let known = leaves_by(ROOM).into_iter();
+        add_rule(batch, &chain, known.chain([policies::verdict(policies::ACCEPT)]));
+        let early = within(destination::<A>, services, false).into_iter();
+        let early = early.chain(of_another(DESTINATION));
+        add_rule(batch, &chain, early.chain([policies::verdict(policies::DROP)]));
     }
 }
