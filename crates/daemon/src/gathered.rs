@@ -117,6 +117,15 @@ impl<I: AsyncWrite + Unpin> AsyncWrite for Gathered<I> {
         if is_direct || this.held.len() == HELD_BYTES_MAX {
             ready!(this.send(cx))?;
         }
+        if is_direct && bufs.len() > 1 && bytes <= COPY_BYTES {
+            // A short answer in one piece: `send` is spared the way through the kernel's files that `writev` takes.
+            let (mut whole, mut end) = ([0; COPY_BYTES], 0);
+            for buf in bufs {
+                whole[end..end + buf.len()].copy_from_slice(buf);
+                end += buf.len();
+            }
+            return Pin::new(&mut this.io).poll_write(cx, &whole[..end]);
+        }
         if is_direct {
             return Pin::new(&mut this.io).poll_write_vectored(cx, bufs);
         }

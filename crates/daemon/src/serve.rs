@@ -73,26 +73,49 @@ where
     S: Clone + Send + Sync + 'static,
     B: Body<Data: Send, Error: Into<BoxError>> + Send + 'static,
 {
-    let each = move |_, peer: Peer| {
-        TowerToHyperService::new(service.map_request(move |mut request: Request<Incoming>| {
-            request.extensions_mut().insert(peer.clone());
-            request
-        }))
-    };
-    serve_each(listener, tls, each, ctx).await
+    accept(listener, &ctx, |stream, address| {
+        let service = service.clone();
+        let make = move |peer: Peer| {
+            TowerToHyperService::new(service.map_request(move |mut request: Request<Incoming>| {
+                request.extensions_mut().insert(peer.clone());
+                request
+            }))
+        };
+        serve_one(stream, address, tls.clone(), make, &ctx);
+    })
+    .await;
+    Ok(())
 }
 
-/// As [`serve`], with a service that `each` makes for a connection from that address.
-///
-/// # Errors
-/// As [`serve`].
-pub async fn serve_each<S, B>(
+/// Gives `take` each connection that comes until shutdown, and the address that it comes from.
+pub async fn accept(
     listener: TcpListener,
+    ctx: &Context,
+    mut take: impl FnMut(TcpStream, SocketAddr),
+) {
+    while let Some(accepted) = ctx.shutdown.run_until_cancelled(listener.accept()).await {
+        match accepted {
+            // A socket of both families shows clients of IPv4 as addresses of IPv6.
+            Ok((stream, peer)) => {
+                take(stream, SocketAddr::new(peer.ip().to_canonical(), peer.port()))
+            }
+            Err(error) => {
+                // Out of descriptors, most likely: give connections time to end.
+                tracing::warn!(%error, "accept failed");
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        }
+    }
+}
+
+/// Serves a connection from `peer` in a task of the current runtime, with the service that is made for who it proves to be.
+pub fn serve_one<S, B>(
+    stream: TcpStream,
+    peer: SocketAddr,
     tls: Option<Arc<ServerConfig>>,
-    each: impl FnOnce(SocketAddr, Peer) -> S + Clone + Send + 'static,
-    ctx: Context,
-) -> anyhow::Result<()>
-where
+    make: impl FnOnce(Peer) -> S + Send + 'static,
+    ctx: &Context,
+) where
     S: hyper::service::Service<
             Request<Incoming>,
             Response = Response<B>,
@@ -102,42 +125,24 @@ where
     S: Send + 'static,
     B: Body<Data: Send, Error: Into<BoxError>> + Send + 'static,
 {
-    let acceptor = tls.map(TlsAcceptor::from);
-    loop {
-        let accepted = tokio::select! {
-            () = ctx.shutdown.cancelled() => return Ok(()),
-            accepted = listener.accept() => accepted,
-        };
-        let (stream, peer) = match accepted {
-            // A socket of both families shows clients of IPv4 as addresses of IPv6.
-            Ok((stream, peer)) => (stream, SocketAddr::new(peer.ip().to_canonical(), peer.port())),
-            Err(error) => {
-                // Out of descriptors, most likely: give connections time to end.
-                tracing::warn!(%error, "accept failed");
-                tokio::time::sleep(Duration::from_millis(100)).await;
-                continue;
-            }
-        };
-        // A token of its own: it is locked at each turn of the connection.
-        let (acceptor, each, shutdown) =
-            (acceptor.clone(), each.clone(), ctx.shutdown.child_token());
-        together::spawn(&ctx.tasks, |executor| async move {
-            let served = async {
-                stream.set_nodelay(true)?;
-                let (link, proved): (Box<dyn Link>, _) = match acceptor {
-                    None => (Box::new(stream), Peer::new(None)),
-                    Some(acceptor) => match shaken(stream, peer, &acceptor).await? {
-                        Some((stream, proved)) => (Box::new(stream), proved),
-                        None => return Ok(()),
-                    },
-                };
-                http(link, each(peer, proved), executor, shutdown).await
+    // A token of its own: it is locked at each turn of the connection.
+    let shutdown = ctx.shutdown.child_token();
+    together::spawn(&ctx.tasks, |executor| async move {
+        let served = async {
+            stream.set_nodelay(true)?;
+            let (link, proved): (Box<dyn Link>, _) = match tls {
+                None => (Box::new(stream), Peer::new(None)),
+                Some(tls) => match shaken(stream, peer, &tls.into()).await? {
+                    Some((stream, proved)) => (Box::new(stream), proved),
+                    None => return Ok(()),
+                },
             };
-            if let Err(error) = served.await {
-                tracing::debug!(%peer, error = format!("{error:#}"), "connection ended");
-            }
-        });
-    }
+            http(link, make(proved), executor, shutdown).await
+        };
+        if let Err(error) = served.await {
+            tracing::debug!(%peer, error = format!("{error:#}"), "connection ended");
+        }
+    });
 }
 
 /// Encrypts a connection; none where the other end has gone, or cannot.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use daemon::Context;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, Handle};
 
 /// How long the threads outlive shutdown; open requests have less.
@@ -15,6 +15,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(6);
 /// A deadline that is nearer than all others makes the runtime wake itself through the kernel. With this one always ahead of
 /// them, those of requests never are.
 const PULSE: Duration = Duration::from_secs(5);
+/// So many connections more than another a core may have, and still keep one that it has accepted.
+const UNEVEN_MAX: usize = 1;
 
 /// Starts the threads, which end some seconds after shutdown.
 ///
@@ -51,11 +53,35 @@ pub(crate) fn bind(cores: &[Handle], address: SocketAddr) -> io::Result<Vec<TcpL
     cores.iter().map(one).collect()
 }
 
+/// The core for a connection that has come `here`, by how many each has. Many that come at once are taken by whoever wakes first,
+/// and would stay there for as long as they last.
+pub(crate) fn choose(here: usize, connections: impl Iterator<Item = usize>) -> usize {
+    let weighed = connections.enumerate().map(|(core, count)| match core == here {
+        true => (count, false, core),
+        false => (count + UNEVEN_MAX, true, core),
+    });
+    weighed.min().map_or(here, |(.., core)| core)
+}
+
+/// Makes a connection one of the runtime that was entered.
+pub(crate) fn bring(stream: TcpStream) -> io::Result<TcpStream> {
+    TcpStream::from_std(stream.into_std()?)
+}
+
 #[cfg(test)]
 mod tests {
     use tokio_util::sync::CancellationToken;
 
     use super::*;
+
+    #[test]
+    fn a_connection_stays_unless_another_core_has_far_fewer() {
+        for (here, connections, chosen) in
+            [(1, [0, 0, 0], 1), (1, [4, 5, 4], 1), (1, [4, 5, 3], 2), (2, [0, 9, 2], 0)]
+        {
+            assert_eq!(choose(here, connections.into_iter()), chosen, "{connections:?}");
+        }
+    }
 
     #[test]
     fn an_address_is_not_shared_with_other_programs() {

@@ -1,6 +1,7 @@
 //! The cluster's edge: Ingresses served over HTTP and TLS.
 //!
-//! [`routes`] says purely which pods a request is for, `forward` passes it on over the connections of `pods`, `certificates` has what is shown for each host.
+//! [`routes`] says purely which pods a request is for, `forward` passes it on with the `headers` for a pod over the connections of `pods`,
+//! `certificates` has what is shown for each host.
 //! Routes and certificates are replaced as a whole when something changes; requests under way go on as they are.
 
 use std::collections::BTreeSet;
@@ -17,6 +18,7 @@ use k8s_openapi::api::core::v1::{Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use serde_json::json;
+use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 
 mod certificates;
@@ -24,6 +26,8 @@ mod changes;
 mod config;
 mod cores;
 mod forward;
+mod headers;
+mod lent;
 mod limit;
 mod metrics;
 mod pods;
@@ -158,21 +162,47 @@ async fn listen(
         }
     };
     tracing::info!(%address, secure = tls.is_some(), "Ingresses are served");
-    for (core, listener) in cores.iter().zip(listeners) {
-        let (front, secure) = (Arc::new(front.apart()), tls.is_some());
-        let each = move |address: SocketAddr, _| {
-            let visit = Arc::new(Visit::new(front, address.ip(), secure));
-            hyper::service::service_fn(move |request: Request<Incoming>| {
-                // Boxed, or the connection would hand all of it on by copying.
-                Box::pin(visit.clone().answer(request))
-            })
-        };
-        let serving = daemon::serve::serve_each(listener, tls.clone(), each, ctx.clone());
-        let _there = core.enter();
-        ctx.tasks.part("Ingresses of one core", serving);
+    let fronts: Arc<[_]> =
+        cores.iter().map(|core| (core.clone(), Arc::new(front.apart()))).collect();
+    for (here, listener) in listeners.into_iter().enumerate() {
+        let _there = cores[here].enter();
+        let (fronts, tls, own) = (fronts.clone(), tls.clone(), ctx.clone());
+        ctx.tasks.part("Ingresses of one core", async move {
+            let take = |stream, peer| {
+                // Each client's connection holds the front of its core.
+                let chosen =
+                    cores::choose(here, fronts.iter().map(|(_, front)| Arc::strong_count(front)));
+                let (core, front) = &fronts[chosen];
+                let _there = core.enter();
+                match if chosen == here { Ok(stream) } else { cores::bring(stream) } {
+                    Ok(stream) => visit(stream, peer, tls.clone(), front.clone(), &own),
+                    Err(error) => tracing::warn!(%error, "a connection was not moved to its core"),
+                }
+            };
+            daemon::serve::accept(listener, &own, take).await;
+            Ok(())
+        });
     }
     ctx.shutdown.cancelled().await;
     Ok(())
+}
+
+/// Serves one client's connection, on the current core.
+fn visit(
+    stream: TcpStream,
+    peer: SocketAddr,
+    tls: Option<Arc<rustls::ServerConfig>>,
+    front: Arc<Front>,
+    ctx: &Context,
+) {
+    let visit = Arc::new(Visit::new(front, peer.ip(), tls.is_some()));
+    let service = hyper::service::service_fn(move |request: Request<Incoming>| {
+        let (mut head, body) = request.into_parts();
+        let (visit, body) = (visit.clone(), body.into());
+        // Boxed, or the connection would hand all of it on by copying.
+        Box::pin(async move { Ok(visit.answer(&mut head, body).await) })
+    });
+    daemon::serve::serve_one(stream, peer, tls, |_| service, ctx);
 }
 
 /// Writes into each Ingress where it is served, and takes that back from one whose class is no longer ours. `published` has the uids

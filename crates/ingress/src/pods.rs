@@ -1,10 +1,12 @@
 //! Connections to pods, kept for the next request. Each core has its own.
 //!
-//! They are kept by address: hyper's own pool goes by URLs, and costs a proxy a fifth of its time.
+//! They are kept by address: hyper's own pool goes by URLs, and costs a proxy a fifth of its time. Each is a task: requests
+//! that came together are then sent together, and wake their pod once. Polled by whoever waits for it, one was slower.
 
 use std::collections::BTreeMap;
+use std::future::poll_fn;
 use std::net::{IpAddr, SocketAddr};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context as TaskContext, Poll};
 use std::time::Duration;
@@ -21,7 +23,10 @@ use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
-use tokio::time::Instant;
+use tokio::time::{Instant, Sleep};
+
+use crate::headers::{self, Origin};
+use crate::lent::Lent;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Connections that are kept to one pod.
@@ -32,9 +37,10 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
 
-/// Connections that wait for a request, the last used last; each with whether it was used since the last sweep.
-type Idle = Arc<Mutex<BTreeMap<SocketAddr, Vec<(SendRequest<Lent>, bool)>>>>;
-/// The same for HTTP/2, where one serves all requests.
+/// Connections that wait for a request, the last used last.
+#[allow(clippy::vec_box)] // each is moved a dozen times a request
+type Idle = Arc<Mutex<BTreeMap<SocketAddr, Vec<Box<Kept>>>>>;
+/// The same for HTTP/2, where one serves all requests; each with whether it was used since the last sweep.
 type Shared = Arc<Mutex<BTreeMap<SocketAddr, (http2::SendRequest<Lent>, bool)>>>;
 /// Addresses of external hosts and ports, until the next sweep.
 type Names = Arc<Mutex<BTreeMap<(String, u16), Vec<SocketAddr>>>>;
@@ -46,6 +52,53 @@ pub(crate) enum Failure {
     Unreached(BoxError),
     /// It may have.
     Broken(BoxError),
+    /// Its time is over.
+    Late,
+}
+
+/// A client's request, as any pod can be asked it.
+pub(crate) struct Asked<'a> {
+    pub(crate) head: &'a Parts,
+    pub(crate) origin: Origin<'a>,
+    pub(crate) body: Lent,
+    /// How long an answer may take to begin.
+    pub(crate) timeout: Duration,
+}
+
+impl Asked<'_> {
+    fn request(&self, uri: Uri) -> Request<Lent> {
+        let mut request = Request::new(self.body.clone());
+        *request.method_mut() = self.head.method.clone();
+        *request.uri_mut() = uri;
+        *request.headers_mut() = headers::for_pod(&self.head.headers, &self.origin);
+        request
+    }
+
+    /// Polls `answer` until `timer` ends. An upload takes as long as it takes, and puts that off.
+    fn poll<F: Future>(
+        &self,
+        answer: Pin<&mut F>,
+        mut timer: Pin<&mut Sleep>,
+        cx: &mut TaskContext<'_>,
+    ) -> Poll<Result<F::Output, Failure>> {
+        let answer = answer.poll(cx);
+        while answer.is_pending() && timer.as_mut().poll(cx).is_ready() {
+            match self.body.moved().map(|moved| moved + self.timeout) {
+                Some(later) if later > timer.deadline() => timer.as_mut().reset(later),
+                _ => return Poll::Ready(Err(Failure::Late)),
+            }
+        }
+        answer.map(Ok)
+    }
+}
+
+/// A connection of HTTP/1.1 that can serve one request after the other.
+struct Kept {
+    sender: SendRequest<Lent>,
+    /// For each of them: putting a timer off costs less than setting one.
+    timer: Pin<Box<Sleep>>,
+    /// Whether it was used since the last sweep.
+    used: bool,
 }
 
 /// The connections of one core.
@@ -88,21 +141,22 @@ impl Pods {
     pub(crate) async fn http1(
         &self,
         pod: SocketAddr,
-        head: &Parts,
-        body: &Lent,
+        asked: &Asked<'_>,
     ) -> Result<Response<Passed>, Failure> {
         // A pod may close a connection just when it is used again. What may be asked twice is asked again then (RFC 9112, 9.3.1).
-        let harmless = head.method.is_idempotent() && body.is_end_stream();
-        let path = head.uri.path_and_query().cloned().map(Uri::from).unwrap_or_default();
-        let mut kept = self.kept(pod);
+        let harmless = asked.head.method.is_idempotent() && asked.body.is_end_stream();
+        let mut old = self.kept(pod);
         loop {
-            let (mut sender, is_old) = match kept.take() {
-                Some(sender) => (sender, true),
-                None => (Box::pin(self.connect(pod)).await.map_err(Failure::Unreached)?, false),
+            let (is_old, mut kept) = match old.take() {
+                Some(kept) => (true, kept),
+                None => (false, Box::pin(self.connect(pod)).await.map_err(Failure::Unreached)?),
             };
-            match sender.try_send_request(request(head, path.clone(), body)).await {
+            let path = asked.head.uri.path_and_query().cloned().map(Uri::from).unwrap_or_default();
+            let mut answer = pin!(kept.sender.try_send_request(asked.request(path)));
+            kept.timer.as_mut().reset(Instant::now() + asked.timeout);
+            match poll_fn(|cx| asked.poll(answer.as_mut(), kept.timer.as_mut(), cx)).await? {
                 Ok(answer) => {
-                    let back = Some((self.idle.clone(), pod, sender));
+                    let back = Some((self.idle.clone(), pod, kept));
                     return Ok(answer.map(|body| Passed { body, back }));
                 }
                 Err(error) if is_old && (harmless || error.message().is_some()) => {}
@@ -115,23 +169,23 @@ impl Pods {
     pub(crate) async fn http2(
         &self,
         pod: SocketAddr,
-        head: &Parts,
-        body: &Lent,
+        asked: &Asked<'_>,
     ) -> Result<Response<Passed>, Failure> {
-        let path = head.uri.path_and_query().map_or("/", |path| path.as_str());
-        let host = head.headers.get(header::HOST).map(http::HeaderValue::as_bytes);
+        let mut request = asked.request(Uri::default());
+        let host = request.headers_mut().remove(header::HOST);
         let uri = Uri::builder()
             .scheme("http")
-            .authority(host.unwrap_or_default())
-            .path_and_query(path)
+            .authority(host.as_ref().map(http::HeaderValue::as_bytes).unwrap_or_default())
+            .path_and_query(asked.head.uri.path_and_query().map_or("/", |path| path.as_str()))
             .build();
-        let mut request = request(head, uri.map_err(|error| Failure::Broken(error.into()))?, body);
+        *request.uri_mut() = uri.map_err(|error| Failure::Broken(error.into()))?;
         *request.version_mut() = Version::HTTP_2;
-        request.headers_mut().remove(header::HOST);
+        let mut timer = pin!(tokio::time::sleep(asked.timeout));
         // That a pod has asked for a new connection (GOAWAY) shows only with the next request.
         for _ in 0..2 {
             let mut sender = self.share(pod).await.map_err(Failure::Unreached)?;
-            request = match sender.try_send_request(request).await {
+            let mut answer = pin!(sender.try_send_request(request));
+            request = match poll_fn(|cx| asked.poll(answer.as_mut(), timer.as_mut(), cx)).await? {
                 Ok(answer) => return Ok(answer.map(|body| Passed { body, back: None })),
                 Err(mut error) => error
                     .take_message()
@@ -158,20 +212,20 @@ impl Pods {
         Ok(sender)
     }
 
-    fn kept(&self, pod: SocketAddr) -> Option<SendRequest<Lent>> {
+    fn kept(&self, pod: SocketAddr) -> Option<Box<Kept>> {
         let mut idle = self.idle.lock();
         let kept = idle.get_mut(&pod)?;
         // One that is not ready is closed, or will be when its last exchange is over.
-        std::iter::from_fn(|| kept.pop()).map(|(sender, _)| sender).find(SendRequest::is_ready)
+        std::iter::from_fn(|| kept.pop()).find(|kept| kept.sender.is_ready())
     }
 
-    async fn connect(&self, pod: SocketAddr) -> Result<SendRequest<Lent>, BoxError> {
+    async fn connect(&self, pod: SocketAddr) -> Result<Box<Kept>, BoxError> {
         // Most requests are a head alone, for which `send` is cheaper than `writev`.
         let (sender, connection) =
             http1::Builder::new().writev(false).handshake(dial(pod).await?).await?;
         // Its errors reach whoever asks.
         self.ctx.tasks.job(connection.with_upgrades());
-        Ok(sender)
+        Ok(Box::new(Kept { sender, timer: Box::pin(tokio::time::sleep(IDLE_TIMEOUT)), used: true }))
     }
 }
 
@@ -181,14 +235,6 @@ async fn dial(pod: SocketAddr) -> Result<TokioIo<TcpStream>, BoxError> {
     Ok(TokioIo::new(stream))
 }
 
-fn request(head: &Parts, uri: Uri, body: &Lent) -> Request<Lent> {
-    let mut request = Request::new(body.clone());
-    *request.method_mut() = head.method.clone();
-    *request.uri_mut() = uri;
-    *request.headers_mut() = head.headers.clone();
-    request
-}
-
 /// Closes connections that nobody uses, also those to pods that are gone.
 async fn sweep(idle: Idle, shared: Shared, names: Names) {
     loop {
@@ -196,7 +242,7 @@ async fn sweep(idle: Idle, shared: Shared, names: Names) {
         names.lock().clear();
         shared.lock().retain(|_, (_, used)| std::mem::take(used));
         idle.lock().retain(|_, kept| {
-            kept.retain_mut(|(_, used)| std::mem::take(used));
+            kept.retain_mut(|kept| std::mem::take(&mut kept.used));
             !kept.is_empty()
         });
     }
@@ -205,16 +251,17 @@ async fn sweep(idle: Idle, shared: Shared, names: Names) {
 /// The body of a pod's answer. After it, its connection is free for another request.
 pub(crate) struct Passed {
     body: Incoming,
-    back: Option<(Idle, SocketAddr, SendRequest<Lent>)>,
+    back: Option<(Idle, SocketAddr, Box<Kept>)>,
 }
 
 impl Drop for Passed {
     fn drop(&mut self) {
-        let Some((idle, pod, sender)) = self.back.take() else { return };
+        let Some((idle, pod, mut kept)) = self.back.take() else { return };
         let mut idle = idle.lock();
-        let kept = idle.entry(pod).or_default();
-        if kept.len() < IDLE_MAX {
-            kept.push((sender, true));
+        let others = idle.entry(pod).or_default();
+        if others.len() < IDLE_MAX {
+            kept.used = true;
+            others.push(kept);
         }
     }
 }
@@ -236,48 +283,5 @@ impl Body for Passed {
 
     fn size_hint(&self) -> SizeHint {
         self.body.size_hint()
-    }
-}
-
-/// A request's body, which can be lent again while nothing of it was read.
-#[derive(Debug, Clone)]
-pub(crate) struct Lent(Option<Arc<Mutex<(Incoming, Instant)>>>);
-
-impl Lent {
-    /// How much of `timeout` is left since any of it was last passed on.
-    pub(crate) fn left_of(&self, timeout: Duration) -> Duration {
-        let left =
-            |body: &Arc<Mutex<(_, Instant)>>| timeout.saturating_sub(body.lock().1.elapsed());
-        self.0.as_ref().map_or(Duration::ZERO, left)
-    }
-}
-
-impl From<Incoming> for Lent {
-    fn from(body: Incoming) -> Self {
-        Self((!body.is_end_stream()).then(|| Arc::new(Mutex::new((body, Instant::now())))))
-    }
-}
-
-impl Body for Lent {
-    type Data = Bytes;
-    type Error = hyper::Error;
-
-    fn poll_frame(
-        self: Pin<&mut Self>,
-        cx: &mut TaskContext<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
-        let Some(lent) = &self.0 else { return Poll::Ready(None) };
-        let (body, moved) = &mut *lent.lock();
-        let frame = std::task::ready!(Pin::new(body).poll_frame(cx));
-        *moved = Instant::now();
-        Poll::Ready(frame)
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.0.as_ref().is_none_or(|body| body.lock().0.is_end_stream())
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.0.as_ref().map_or(SizeHint::with_exact(0), |body| body.lock().0.size_hint())
     }
 }

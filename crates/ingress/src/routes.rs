@@ -21,6 +21,8 @@ const TIMEOUT: &str = "ironclad.io/timeout-seconds";
 const RATE: &str = "ironclad.io/requests-per-second";
 const REDIRECT: &str = "ironclad.io/ssl-redirect";
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
+/// As good as none, and a time that clocks can tell.
+const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// The pods behind a path, and how they are asked.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -128,7 +130,7 @@ impl World<'_> {
             endpoints: port.map(|p| self.endpoints(namespace, &asked.name, p)).unwrap_or_default(),
             external: service.and_then(|service| self.external_host(service)).zip(number),
             http2: matches!(protocol, "kubernetes.io/h2c" | "grpc" | "h2c"),
-            timeout: seconds.map_or(DEFAULT_TIMEOUT, Duration::from_secs),
+            timeout: seconds.map_or(DEFAULT_TIMEOUT, Duration::from_secs).min(TIMEOUT_MAX),
             rate: annotation(RATE).and_then(|text| text.parse().ok()).filter(|rate| *rate > 0),
             redirect: annotation(REDIRECT).is_none_or(|text| text != "false"),
         })

@@ -197,6 +197,105 @@ fn a_connection_that_a_pod_closes_costs_only_what_may_not_be_asked_twice() {
     });
 }
 
+/// A pod that does `work` with its connections, and behind it a client's connection for `test`.
+fn between(
+    annotations: Value,
+    work: impl FnOnce(TcpListener) + Send + 'static,
+    test: impl FnOnce(TcpStream) + Send + 'static,
+) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let api = cluster(&[listener.local_addr().unwrap().port()], annotations);
+    let pod = std::thread::spawn(move || work(listener));
+    with(&api, |http, _| {
+        let client = TcpStream::connect(http).unwrap();
+        client.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+        test(client);
+    });
+    pod.join().unwrap();
+}
+
+#[test]
+fn one_connection_serves_answers_of_every_form_and_is_replaced_when_it_was_closed() {
+    const ANSWERS: [(&str, &str); 4] = [
+        ("200 OK\ncontent-length: 2\n\na!", "a!"),
+        ("200 OK\ntransfer-encoding: chunked\n\n1\nb\n1\n!\n0\n\n", "0\r\n\r\n"),
+        ("204 No Content\n\n", "\r\n\r\n"),
+        ("200 OK\ncontent-length: 2\n\nc!", "c!"),
+    ];
+    let (tell, closed) = std::sync::mpsc::channel();
+    let pod = move |listener: TcpListener| {
+        for _ in 0..2 {
+            let (stream, _) = listener.accept().unwrap();
+            for (answer, _) in ANSWERS {
+                assert!(ask(&stream, "", "said").starts_with("POST"));
+                (&stream)
+                    .write_all(format!("HTTP/1.1 {answer}").replace('\n', "\r\n").as_bytes())
+                    .unwrap();
+            }
+            drop(stream);
+            tell.send(()).unwrap();
+        }
+    };
+    between(json!({}), pod, move |client| {
+        for _ in 0..2 {
+            for (_, end) in ANSWERS {
+                let request = "POST / HTTP/1.1\nhost: plain.example\ncontent-length: 4\n\nsaid";
+                let answer = ask(&client, request, end);
+                assert!(answer.starts_with("HTTP/1.1 20") && answer.ends_with(end), "{answer}");
+            }
+            closed.recv().unwrap();
+            // Or the next request could be on its way before the end of the connection is known.
+            std::thread::sleep(Duration::from_millis(200));
+        }
+    });
+}
+
+#[test]
+fn an_upload_goes_on_while_the_client_does_not_read_the_answer() {
+    /// More than all buffers on the way hold.
+    const BYTES: u64 = 64 << 20;
+    let send = |mut to: &TcpStream| std::io::copy(&mut std::io::repeat(b'x').take(BYTES), &mut to);
+    let count = |from: &TcpStream| std::io::copy(&mut from.take(BYTES), &mut std::io::sink());
+    let pod = move |listener: TcpListener| {
+        let (stream, _) = listener.accept().unwrap();
+        ask(&stream, "", "\r\n\r\n");
+        write!(&stream, "HTTP/1.1 200 OK\r\ncontent-length: {BYTES}\r\n\r\n").unwrap();
+        std::thread::scope(|both| {
+            both.spawn(|| send(&stream).unwrap());
+            assert_eq!(count(&stream).unwrap(), BYTES);
+        });
+    };
+    between(json!({}), pod, move |client| {
+        client.set_write_timeout(Some(Duration::from_secs(20))).unwrap();
+        write!(&client, "PUT / HTTP/1.1\r\nhost: plain.example\r\ncontent-length: {BYTES}\r\n\r\n")
+            .unwrap();
+        send(&client).unwrap();
+        assert!(ask(&client, "", "\r\n\r\n").starts_with("HTTP/1.1 200"));
+        assert_eq!(count(&client).unwrap(), BYTES);
+    });
+}
+
+#[test]
+fn a_slow_upload_is_not_a_slow_pod_and_a_long_answer_arrives() {
+    const BYTES: usize = 16 << 20;
+    let pod = |listener: TcpListener| {
+        let (mut stream, _) = listener.accept().unwrap();
+        ask(&stream, "", "~~~~~~");
+        write!(stream, "HTTP/1.1 200 OK\r\ncontent-length: {BYTES}\r\n\r\n").unwrap();
+        stream.write_all(&vec![b'x'; BYTES]).unwrap();
+    };
+    between(json!({"ironclad.io/timeout-seconds": "2"}), pod, |mut client| {
+        write!(client, "PUT / HTTP/1.1\r\nhost: plain.example\r\ncontent-length: 6\r\n\r\n")
+            .unwrap();
+        for _ in 0..6 {
+            std::thread::sleep(Duration::from_millis(500));
+            client.write_all(b"~").unwrap();
+        }
+        assert!(ask(&client, "", "\r\n\r\n").starts_with("HTTP/1.1 200"));
+        client.read_exact(&mut vec![0; BYTES]).unwrap();
+    });
+}
+
 #[test]
 fn a_host_with_a_certificate_is_served_over_tls() {
     with(&cluster(&[pod()], json!({})), |http, https| {
