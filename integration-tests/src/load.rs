@@ -23,6 +23,8 @@ const PAUSE: Duration = Duration::from_millis(5);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How the failure of a request begins whose connection a server had taken.
 const TAKEN: &str = "connected";
+/// A dying backend can take one request of each client with it, and no fault here kills more than two.
+const TAKEN_MAX: usize = 2 * CLIENTS;
 
 /// A load that goes on until it is stopped.
 pub struct Load {
@@ -102,7 +104,7 @@ impl Load {
         let (answered, failures) = self.end().await;
         println!("{during}: {answered} requests answered, {} failed {failures:?}", failures.len());
         let taken = failures.iter().all(|failure| failure.starts_with(TAKEN));
-        ensure!(taken && failures.len() <= CLIENTS, "requests failed: {during}");
+        ensure!(taken && failures.len() <= TAKEN_MAX, "requests failed: {during}");
         Ok(())
     }
 

@@ -17,8 +17,8 @@ use crate::model::{Address, Front, Model, Protocol};
 use crate::netlink::{self, NETLINK_NETFILTER, attribute};
 use crate::nft::Family;
 
-/// Between two looks for clients who wait. They repeat their first packet after a second.
-const WAITING_PAUSE: Duration = Duration::from_millis(250);
+/// Between two looks for clients who wait: the kernel goes through its whole table for one, which holds a core for some milliseconds.
+const WAITING_PAUSE: Duration = Duration::from_secs(2);
 
 /// A flow as the kernel remembers it.
 #[derive(Debug, Clone, PartialEq, Eq)]
