@@ -9,7 +9,7 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::Advice;
+use rustix::fs::{OFlags, fcntl_setfl};
 
 /// Where files are kept.
 pub trait Disk: Clone + Debug + Send + Sync + 'static {
@@ -108,8 +108,8 @@ pub trait DiskFile: Read + Write + Debug + Send {
     /// When the disk refuses; nothing is known about what was written since the last sync then.
     fn sync(&self) -> io::Result<()>;
 
-    /// Lets the machine take back the memory that has the file's first `bytes`, as far as they are synced.
-    fn uncache(&self, _bytes: u64) {}
+    /// Has writes pass the page cache by, where the file system can, and as long as they are whole blocks in the file and in memory.
+    fn write_directly(&self) {}
 }
 
 /// The machine's own disk.
@@ -176,14 +176,21 @@ impl Disk for SystemDisk {
 
 impl DiskFile for File {
     fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
-        self.write_all_at(bytes, at)
+        match self.write_all_at(bytes, at) {
+            // Not what this disk takes for whole blocks.
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
+                fcntl_setfl(self, OFlags::empty())?;
+                self.write_all_at(bytes, at)
+            }
+            written => written,
+        }
     }
 
     fn sync(&self) -> io::Result<()> {
         self.sync_data()
     }
 
-    fn uncache(&self, bytes: u64) {
-        let _advice = rustix::fs::fadvise(self, 0, bytes.try_into().ok(), Advice::DontNeed);
+    fn write_directly(&self) {
+        let _unable = fcntl_setfl(self, OFlags::DIRECT);
     }
 }

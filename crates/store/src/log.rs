@@ -4,6 +4,7 @@
 //! far the segment was durable when the record was written. After a crash this tells a torn tail,
 //! which was never acknowledged and is cut off, from a corrupt middle, which is refused. Space is
 //! filled with zeros ahead of the writes, so that a sync need not commit the file's new length.
+//! Only a start reads the log, so it is written past the page cache, in whole blocks.
 
 use std::collections::VecDeque;
 use std::io::{self, Read as _};
@@ -22,6 +23,8 @@ const FORMAT_MIN: u16 = 2;
 const MAGIC: &[u8; 6] = b"ICWAL\n";
 const HEADER_BYTES: usize = 16;
 const RECORD_BYTES: usize = 16;
+/// What disks write at once, or a multiple of it.
+const BLOCK_BYTES: usize = 4096;
 /// Where the first entry of a segment is looked for.
 const BEGINNING_BYTES: u64 = 4 << 10;
 /// How large the pieces of a log are; the simulation takes smaller ones.
@@ -161,7 +164,10 @@ pub struct Log<D: Disk = SystemDisk> {
     full: bool,
     last_index: u64,
     vote: Vote,
+    /// Records for the next sync.
     buffer: Vec<u8>,
+    /// What is written of the block in which they begin; it is written again with them.
+    begun: Vec<u8>,
     timer: Option<Timer>,
 }
 
@@ -231,6 +237,7 @@ impl<D: Disk> Log<D> {
             last_index,
             vote: recovered.vote,
             buffer: Vec::new(),
+            begun: header(sequence),
             timer: None,
         };
         log.vote(log.vote);
@@ -284,8 +291,7 @@ impl<D: Disk> Log<D> {
         }
         let end = self.offset + self.buffer.len();
         self.zero_ahead(end)?;
-        self.write(self.offset)?;
-        self.offset = end;
+        self.write()?;
         let began = self.timer.as_ref().map(|timer| timer.clock.monotonic());
         self.file.sync().map_err(io_error("sync", &self.path))?;
         if let Some((timer, began)) = self.timer.as_ref().zip(began) {
@@ -336,8 +342,13 @@ impl<D: Disk> Log<D> {
         frame(&mut self.buffer, self.sequence, self.synced, kind, parts);
     }
 
-    fn write(&mut self, at: usize) -> Result<(), LogError> {
-        let written = self.file.write_at(&self.buffer, at as u64);
+    fn write(&mut self) -> Result<(), LogError> {
+        let at = self.offset - self.begun.len();
+        self.offset += self.buffer.len();
+        let (used, end) = (self.offset - at, self.offset.next_multiple_of(BLOCK_BYTES));
+        let blocks = Blocks::of(&[&self.begun, &self.buffer], end.min(self.zeroed) - at);
+        let written = self.file.write_at(blocks.bytes(), at as u64);
+        blocks.bytes()[used - used % BLOCK_BYTES..used].clone_into(&mut self.begun);
         self.buffer.clear();
         self.buffer.shrink_to(4 << 20);
         written.map_err(io_error("write", &self.path))
@@ -348,10 +359,8 @@ impl<D: Disk> Log<D> {
         let needed = end + RECORD_BYTES;
         self.full = false;
         while needed + self.sizes.ahead_bytes > self.zeroed {
-            // Only a start reads the log. Its pages serve again for the zeros: new ones cost more than the sync, in a virtual machine.
-            self.file.uncache(self.synced as u64);
-            let zeros = vec![0; self.sizes.ahead_bytes];
-            let written = self.file.write_at(&zeros, self.zeroed as u64);
+            let zeros = Blocks::of(&[], self.sizes.ahead_bytes);
+            let written = self.file.write_at(zeros.bytes(), self.zeroed as u64);
             self.full = written.as_ref().is_err_and(is_full);
             if self.full && needed <= self.zeroed {
                 break;
@@ -373,7 +382,7 @@ impl<D: Disk> Log<D> {
             created => created?,
         };
         self.record(KIND_SEAL, &[]);
-        self.write(self.offset)?;
+        self.write()?;
         self.file.sync().map_err(io_error("sync", &self.path))?;
         let path = std::mem::replace(&mut self.path, name(&self.disk, &unnamed)?);
         self.file = file;
@@ -381,9 +390,37 @@ impl<D: Disk> Log<D> {
         self.old.push_back(Segment { path, last_index: self.last_index });
         (self.offset, self.synced) = (HEADER_BYTES, HEADER_BYTES);
         self.zeroed = self.sizes.ahead_bytes;
+        self.begun = header(self.sequence);
         self.vote(self.vote);
         self.sync()
     }
+}
+
+/// Bytes that begin where a block does in memory, as a disk wants them.
+struct Blocks {
+    room: Vec<u8>,
+    start: usize,
+}
+
+impl Blocks {
+    /// The `parts`, and zeros up to `bytes`.
+    fn of(parts: &[&[u8]], bytes: usize) -> Self {
+        let mut room: Vec<u8> = Vec::with_capacity(BLOCK_BYTES + bytes);
+        let start = room.as_ptr().addr().wrapping_neg() % BLOCK_BYTES;
+        room.resize(start, 0);
+        parts.iter().for_each(|part| room.extend_from_slice(part));
+        assert!(room.len() <= start + bytes);
+        room.resize(start + bytes, 0);
+        Self { room, start }
+    }
+
+    fn bytes(&self) -> &[u8] {
+        &self.room[self.start..]
+    }
+}
+
+fn header(sequence: u32) -> Vec<u8> {
+    [&MAGIC[..], &FORMAT.to_le_bytes(), &sequence.to_le_bytes(), &[0; 4]].concat()
 }
 
 fn io_error(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> LogError {
@@ -420,11 +457,9 @@ fn create<D: Disk>(
 ) -> Result<(D::File, PathBuf), LogError> {
     let path = dir.join(format!("{sequence:08x}.unfinished"));
     let file = disk.create(&path).map_err(io_error("create", &path))?;
-    let mut first = vec![0; sizes.ahead_bytes];
-    first[..6].copy_from_slice(MAGIC);
-    first[6..8].copy_from_slice(&FORMAT.to_le_bytes());
-    first[8..12].copy_from_slice(&sequence.to_le_bytes());
-    file.write_at(&first, 0).map_err(io_error("write", &path))?;
+    file.write_directly();
+    let first = Blocks::of(&[&header(sequence)], sizes.ahead_bytes);
+    file.write_at(first.bytes(), 0).map_err(io_error("write", &path))?;
     file.sync().map_err(io_error("sync", &path))?;
     Ok((file, path))
 }
