@@ -25,26 +25,50 @@ fn skip(text: &[u8], from: usize) -> usize {
 
 /// Where a value ends that begins at `start`.
 pub(crate) fn value_end(text: &[u8], start: usize) -> Option<usize> {
-    let (mut at, mut depth) = (start, 0_usize);
-    loop {
-        match text.get(at)? {
-            b'"' => at = string_end(text, at)?,
-            b'{' | b'[' => depth += 1,
-            b'}' | b']' => depth = depth.checked_sub(1)?,
-            _ if depth == 0 => {
-                let rest = &text[at..];
-                let length = rest
-                    .iter()
-                    .position(|b| matches!(b, b',' | b'}' | b']' | b' ' | b'\n' | b'\r' | b'\t'));
-                return Some(at + length.unwrap_or(rest.len()));
-            }
-            _ => {}
-        }
-        at += 1;
-        if depth == 0 {
-            return Some(at);
+    match text.get(start)? {
+        b'"' => Some(string_end(text, start)? + 1),
+        b'{' | b'[' => nested_end(text, start),
+        b'}' | b']' => None,
+        _ => {
+            let ends = |b: &u8| matches!(b, b',' | b'}' | b']' | b' ' | b'\n' | b'\r' | b'\t');
+            Some(text[start..].iter().position(ends).map_or(text.len(), |length| start + length))
         }
     }
+}
+
+/// Where an object or a list ends. Eight bytes are looked at together, without a branch for each: in a record of managed fields
+/// every third byte is a quote or a brace, and no processor guesses which.
+fn nested_end(text: &[u8], start: usize) -> Option<usize> {
+    // Of bytes that are 0 or 1, this makes each the sum of those up to it.
+    let sums = |ones: u64| ones.wrapping_mul(every(1));
+    let (mut at, mut depth, mut quoted) = (start + 1, 1_u64, 0_u64);
+    loop {
+        let rest = text.get(at..).filter(|rest| !rest.is_empty())?;
+        let padded = || std::array::from_fn(|i| rest.get(i).copied().unwrap_or(0));
+        let mut word = u64::from_le_bytes(rest.first_chunk().copied().unwrap_or_else(padded));
+        let (escapes, mut step) = (ones(word, b'\\'), 8);
+        if escapes != 0 {
+            // Only up to the first backslash; it is passed over with the byte behind it.
+            word &= (1 << escapes.trailing_zeros()) - 1;
+            step = escapes.trailing_zeros() as usize / 8 + 2;
+        }
+        let inside = sums(ones(word, b'"') ^ quoted) & every(1);
+        // A bracket is a brace but for one bit.
+        let [opened, closed] =
+            [b'{', b'}'].map(|brace| sums(ones(word | every(0x20), brace) & !inside));
+        // The depth behind each byte, 8 too high so that none borrows from the next. More than 8 cannot end here.
+        let ended = ones(opened + every(8) + depth.min(9) * every(1) - closed, 8);
+        if ended != 0 {
+            return Some(at + ended.trailing_zeros() as usize / 8 + 1);
+        }
+        (at, depth, quoted) = (at + step, depth + (opened >> 56) - (closed >> 56), inside >> 56);
+    }
+}
+
+/// 1 for each byte that is this one, 0 for the others.
+const fn ones(word: u64, byte: u8) -> u64 {
+    let other = word ^ every(byte);
+    !((((other & every(0x7F)) + every(0x7F)) | other) >> 7) & every(1)
 }
 
 /// Where the quote stands that ends the string that one at `start` begins.
@@ -225,7 +249,28 @@ mod tests {
         }
     }
 
+    /// Any JSON whose strings are made of what could be taken for its structure.
+    fn nested() -> impl Strategy<Value = crate::object::Value> {
+        use crate::object::Value;
+        const WORD: &str = r#"[{}\[\]"\\a\\ ü;{]{0,12}"#;
+        WORD.prop_map(|word| Value::from(word.as_str())).prop_recursive(24, 64, 3, |inner| {
+            let members = proptest::collection::vec((WORD, inner.clone()), 0..3);
+            let object = |all: Vec<(String, Value)>| {
+                Value::Object(all.iter().map(|(name, v)| (name.as_str(), v.clone())).collect())
+            };
+            let items = proptest::collection::vec(inner, 0..3);
+            prop_oneof![items.prop_map(Value::Array), members.prop_map(object)]
+        })
+    }
+
     proptest! {
+        #[test]
+        fn a_value_ends_where_it_was_written_to(value in nested(), deeper in 0..20_usize, behind in "[\\]}\"]{0,9}") {
+            let text = [b"[".repeat(deeper), value.to_bytes(), b"]".repeat(deeper)].concat();
+            prop_assert_eq!(value_end(&[&text, behind.as_bytes()].concat(), 0), Some(text.len()));
+            prop_assert_eq!(value_end(&text[..text.len() - 1], 0), None);
+        }
+
         #[test]
         fn members_are_those_of_the_tree(names in proptest::collection::btree_map("\\PC{0,4}", "\\PC{0,20}", 0..5)) {
             let mut object = crate::object::Value::object();
