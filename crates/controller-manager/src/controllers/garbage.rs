@@ -176,8 +176,10 @@ impl Graph {
             // Nothing else may ever happen to them.
             self.dirty.extend(self.dependents.get(uid).into_iter().flatten().cloned());
         }
+        if node.deleting || !node.owners.is_empty() {
+            self.dirty.insert(uid.to_owned());
+        }
         self.nodes.insert(uid.to_owned(), node);
-        self.dirty.insert(uid.to_owned());
     }
 
     /// An object was seen to go.
