@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use daemon::{Channel, Context};
+use tokio_util::task::TaskTracker;
 use tonic::{Response, Status};
 use wire::etcdserverpb::kv_client::KvClient;
 use wire::etcdserverpb::lease_client::LeaseClient;
@@ -119,6 +120,8 @@ pub(crate) struct Etcd {
     watch: WatchClient<Channel>,
     lease: LeaseClient<Channel>,
     batches: Batches,
+    /// The transactions that are under way.
+    writing: TaskTracker,
 }
 
 impl Etcd {
@@ -129,6 +132,7 @@ impl Etcd {
             watch: WatchClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX),
             lease: LeaseClient::new(channel.clone()),
             batches: Batches::start(channel, ctx),
+            writing: TaskTracker::new(),
         }
     }
 
@@ -188,7 +192,9 @@ impl Etcd {
             failure: expect.iter().map(|e| read(&e.key)).collect(),
         };
         let call = async {
-            match self.batches.txn(request()).await {
+            // One that is alone is spared the way through the task of the batches, and that task's wake-ups.
+            let (is_alone, _writing) = (self.writing.is_empty(), self.writing.token());
+            match if is_alone { None } else { self.batches.txn(request()).await } {
                 Some(said) => said.map(Response::new),
                 None => Box::pin(self.kv.clone().txn(request())).await,
             }
