@@ -182,6 +182,11 @@ async fn a_strict_client_hears_of_what_is_twice_in_its_patch() {
             r#"[{"op":"add","path":"/data/a","path":"/data/b","value":"1","odd":1}]"#,
             r#"json patch duplicate field "[0].path", json patch unknown field "[0].odd""#,
         ),
+        (
+            "json",
+            r#"[{"op":"add","path":"/data/c","value":"1","odd":1},{"op":"add","op":"add","path":"/data/d","value":"1"}]"#,
+            r#"json patch unknown field "[0].odd", json patch duplicate field "[1].op""#,
+        ),
     ] {
         let rest = rest.with("content-type", &format!("application/{form}-patch+json"));
         let strict = format!("{MAPS}/a?fieldValidation=Strict");

@@ -465,12 +465,10 @@ fn read_patch(body: &Body, kind: PatchType) -> Result<Decoded, ApiError> {
                 .filter(|name| !["op", "path", "from", "value"].contains(name))
                 .map(move |name| format!("unknown field \"[{at}].{name}\""))
         });
-        patch.strict = patch
-            .strict
-            .into_iter()
-            .chain(unknown)
-            .map(|said| format!("json patch {said}"))
-            .collect();
+        let mut all: Vec<String> = patch.strict.into_iter().chain(unknown).collect();
+        // By operation, as upstream comes upon them.
+        all.sort_by_key(|said| said.split(['[', ']']).nth(1).and_then(|at| at.parse::<u32>().ok()));
+        patch.strict = all.iter().map(|said| format!("json patch {said}")).collect();
         return Ok(patch);
     }
     if patch.value.as_object().is_some() {
