@@ -35,6 +35,7 @@ pub(crate) mod forms;
 pub(crate) mod list;
 pub(crate) mod specs;
 pub(crate) mod subresource;
+pub(crate) mod templates;
 pub(crate) mod update;
 pub(crate) mod usage;
 pub(crate) mod watch;
@@ -56,6 +57,7 @@ pub(crate) struct Api {
     pub(crate) leases: commit::Leases,
     pub(crate) turns: create::Turns,
     pub(crate) specs: specs::Specs,
+    pub(crate) templates: templates::Templates,
     pub(crate) metrics: crate::metrics::Metrics,
     pub(crate) bodies: crate::http::Bodies,
     pub(crate) chunks: crate::http::Chunks,

@@ -7,6 +7,7 @@ use api::patch::apply::Writer;
 use api::strategy::{self, Birth};
 
 use super::commit::{Claims, Committed};
+use super::templates::Template;
 use super::{Api, decode};
 use crate::admission::{self, quota};
 use crate::hooks;
@@ -43,10 +44,15 @@ impl Api {
         if resource.namespaced && request.namespace.is_empty() {
             return Err(ApiError::MethodNotAllowed);
         }
-        let mut object = decode::object(body, resource, options.validation, &request.warnings)?;
+        let (mut object, track) = match self.templates.read(resource, body) {
+            Some((object, template)) => (object, Track::Template(options, template)),
+            None => {
+                let object = decode::object(body, resource, options.validation, &request.warnings);
+                (object?, Track::Update(options))
+            }
+        };
         let namespace = if resource.namespaced { request.namespace.as_str() } else { "" };
         decode::place(&mut object, namespace, &request.name)?;
-        let track = Track::Update(options);
         let entry = self.insert(request, object, &track, options.dry_run).await?;
         Ok(Outcome::object(self.serve(resource, &entry).await?, true))
     }
@@ -180,6 +186,8 @@ impl Api {
 pub(crate) enum Track<'a> {
     /// As an update by this manager.
     Update(&'a WriteOptions),
+    /// The same for a new pod, which gets the spec of this template then.
+    Template(&'a WriteOptions, std::sync::Arc<Template>),
     /// As an apply, which has recorded itself.
     Apply,
     /// As an update through `scale`, which is one of the object itself.
@@ -198,13 +206,18 @@ impl Track<'_> {
         now: jiff::Timestamp,
     ) {
         let through = match self {
-            Self::Update(options) => Some((options, request.subresource.as_str())),
+            Self::Update(options) | Self::Template(options, _) => {
+                Some((options, request.subresource.as_str()))
+            }
             Self::Scale(options) => Some((options, "scale")),
             Self::Apply | Self::None => None,
         };
         if let Some((options, subresource)) = through {
             let writer = Writer { manager: &options.manager, subresource, now };
             api::patch::apply::track_update(old, new, &request.resource, writer);
+        }
+        if let Self::Template(_, template) = self {
+            template.fill(new);
         }
     }
 }

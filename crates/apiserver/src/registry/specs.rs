@@ -10,7 +10,7 @@ use api::object::Value;
 use parking_lot::RwLock;
 
 /// Templates whose pods are made at the same time, beyond which more are forgotten than remembered.
-const SPECS_MAX: usize = 16;
+pub(super) const SPECS_MAX: usize = 16;
 
 /// The latest specs, each as text with its tree at hand.
 #[derive(Debug, Default)]
