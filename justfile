@@ -101,7 +101,7 @@ boot-systemd: released
     bash -c 'source deploy/packages.sh && install_missing debootstrap "${TEST_PACKAGES[@]}" && fetch_vm_kernel && fetch_vm_debian'
     {{night}} boot
 
-# the store, the API server and the Ingress controller, built for the work they do most, in target/tuned (twenty minutes)
+# `ironclad`, the store, the API server and the Ingress controller, built for the work they do most, in target/tuned (most of an hour)
 tune:
     deploy/tune.sh
 
@@ -154,6 +154,11 @@ bench-store seconds="5":
 bench-apiserver seconds="5" objects="10000":
     cargo build --release {{control_plane}} --example load_api
     crates/apiserver/examples/bench.sh "{{target}}/release" {{seconds}} {{objects}}
+
+# `ironclad up` and a whole control plane of Kubernetes, which is in KUBERNETES_BIN, in turns; `just bench-planes tuned` after `just tune`
+bench-planes build="release":
+    [ {{build}} = tuned ] || cargo build --release --bin ironclad --bin ironclad-pki --example load_api
+    crates/apiserver/examples/planes.sh "{{target}}/{{build}}"
 
 # our API server's answers beside Kubernetes', for every field of the kinds named (all: half an hour); KUBERNETES_BIN is where kube-apiserver and etcd are
 compare *kinds:

@@ -239,8 +239,12 @@ pub fn json_path(data: &[u8]) {
 
 /// A body in JSON.
 pub fn json_text(data: &[u8]) {
+    // The body of a pod is looked through before anybody knows that it is JSON.
+    let members: Vec<&[u8]> = api::codec::text::members(data).map(|(_, at)| &data[at]).collect();
     if let Ok(value) = json::parse(data) {
+        assert!(value.as_object().is_none() || members.iter().all(|v| json::parse(v).is_ok()));
         let written = value.to_bytes();
+        assert_eq!(json::parse_stored(&written).ok().map(|v| v.to_bytes()), Some(written.clone()));
         assert_eq!(json::parse(&written).ok().map(|v| v.to_bytes()), Some(written));
     }
     let _strict = json::parse_strict(data);

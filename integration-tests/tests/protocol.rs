@@ -198,6 +198,31 @@ async fn a_strict_client_hears_of_what_is_twice_in_its_patch() {
 }
 
 #[tokio::test]
+async fn a_spec_that_comes_again_is_judged_as_the_first_time() {
+    const SPACE: &str = "/api/v1/namespaces/default";
+    let (_servers, rest) = start().await;
+    post(&rest, &format!("{SPACE}/serviceaccounts"), json!({"metadata": {"name": "default"}}))
+        .await;
+    let send = async |name: &str, image: &str| {
+        let container = json!({"name": "c", "image": image, "resources": {"limits": {"cpu": 2}}});
+        let pod = json!({"metadata": {"name": name}, "spec": {"containers": [container]}});
+        rest.ask(Method::POST, &format!("{SPACE}/pods"), pod.to_string()).await.unwrap()
+    };
+    let made = |pod: &Value| json!([pod["spec"], pod["metadata"]["managedFields"][0]["fieldsV1"]]);
+    let (_, first) = send("a", "i").await;
+    for name in ["b", "c", "d"] {
+        let (code, pod) = send(name, "i").await;
+        assert_eq!((code, made(&pod)), (201, made(&first)));
+        assert_eq!(send("unsound", "").await.0, 422);
+    }
+    let limits = json!({"limits": [{"type": "Container", "max": {"cpu": "1"}}]});
+    let limits = json!({"metadata": {"name": "small"}, "spec": limits});
+    post(&rest, &format!("{SPACE}/limitranges"), limits).await;
+    get(&rest, &format!("{SPACE}/limitranges")).await;
+    assert_eq!(send("e", "i").await.0, 403);
+}
+
+#[tokio::test]
 async fn the_store_forgets_an_event_after_an_hour() {
     let (servers, rest) = start().await;
     let event = json!({"metadata": {"name": "e"}, "involvedObject": {"namespace": "default"}});

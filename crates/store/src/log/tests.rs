@@ -163,3 +163,16 @@ fn segments_that_nobody_needs_are_not_read() {
     assert!(log.old_segments() < before && !first.exists());
     assert_eq!(indices(0).last(), Some(&90));
 }
+
+#[test]
+fn writes_that_are_no_whole_blocks_go_through_the_page_cache() {
+    let dir = tempfile::tempdir().unwrap();
+    let odd = Sizes { segment_bytes: 1 << 20, ahead_bytes: 1001 };
+    let (mut log, _) = Log::open(&SystemDisk, dir.path(), odd).unwrap();
+    for index in 1..=200 {
+        log.entry(&entry(index));
+        log.sync().unwrap();
+    }
+    drop(log);
+    assert_eq!(open(dir.path()).unwrap().1.entries, (1..=200).map(entry).collect::<Vec<_>>());
+}
