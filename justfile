@@ -101,7 +101,7 @@ boot-systemd: released
     bash -c 'source deploy/packages.sh && install_missing debootstrap "${TEST_PACKAGES[@]}" && fetch_vm_kernel && fetch_vm_debian'
     {{night}} boot
 
-# `ironclad`, the store, the API server and the Ingress controller, built for the work they do most, in target/tuned (most of an hour)
+# `ironclad`, the store, the API server and the Ingress controller, built for the work they do most, in target/tuned (35 minutes)
 tune:
     deploy/tune.sh
 

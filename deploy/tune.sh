@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds `ironclad`, the store, the API server and the Ingress controller for the work that they do most (docs/adr/0021-tuned-builds.md).
-# They are built to count their branches, put under the benchmarks' loads, and built again by the counts: most of an hour on two cores.
+# They are built to count their branches, put under the benchmarks' loads, and built again by the counts: 35 minutes on two cores.
 # Usage: tune.sh; the programs are then in target/tuned, with what their benchmarks need.
 set -euo pipefail
 cd "$(dirname "$0")/.."
