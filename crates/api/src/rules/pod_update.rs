@@ -13,8 +13,9 @@ tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it
 
 /// A write to the main resource.
 pub fn update(new: &Value, old: &Value, errs: &mut FieldErrors) {
-    // One that was stored with fewer defaults gets them now, which is no change.
-    let mut filled = old["spec"].has("resources").then(|| old["spec"].clone());
+    // One that was stored with fewer defaults gets them now, which is no change. A spec that is left alone stays unread.
+    let differs = new["spec"] != old["spec"];
+    let mut filled = (differs && old["spec"].has("resources")).then(|| old["spec"].clone());
     filled.iter_mut().for_each(crate::defaults::pod::pod_level_requests);
     let (n, o) = (&new["spec"], filled.as_ref().unwrap_or(&old["spec"]));
     if n == o {

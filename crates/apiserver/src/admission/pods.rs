@@ -151,11 +151,9 @@ pub(super) fn validate_resize(review: &Review<'_>) -> Result<(), ApiError> {
 
 /// A pod that comes with its node is labelled with where that is, as others are when they are bound.
 pub(super) fn topology_labels(review: &mut Review<'_>) {
-    let node = review.object.str_at(&["spec", "nodeName"]).unwrap_or("").to_owned();
-    if node.is_empty() || !review.creates("", "pods") {
-        return;
-    }
-    for (label, value) in review.api.topology_of(&node) {
+    let node = review.creates("", "pods").then(|| review.object.str_at(&["spec", "nodeName"]));
+    let Some(node) = node.flatten().filter(|node| !node.is_empty()) else { return };
+    for (label, value) in review.api.topology_of(node) {
         review.object.set_at(&["metadata", "labels", label], value);
     }
 }
