@@ -405,12 +405,14 @@ struct Blocks {
 impl Blocks {
     /// The `parts`, and zeros up to `bytes`.
     fn of(parts: &[&[u8]], bytes: usize) -> Self {
-        let mut room: Vec<u8> = Vec::with_capacity(BLOCK_BYTES + bytes);
+        // Zeros from the allocator: fresh memory that is only read takes no pages.
+        let mut room = vec![0; BLOCK_BYTES + bytes];
         let start = room.as_ptr().addr().wrapping_neg() % BLOCK_BYTES;
-        room.resize(start, 0);
-        parts.iter().for_each(|part| room.extend_from_slice(part));
-        assert!(room.len() <= start + bytes);
-        room.resize(start + bytes, 0);
+        room.truncate(start + bytes);
+        parts.iter().fold(start, |at, part| {
+            room[at..at + part.len()].copy_from_slice(part);
+            at + part.len()
+        });
         Self { room, start }
     }
 
