@@ -64,5 +64,8 @@ whole
 
 echo "3/3: programs by the counts"
 # What these loads did not run may be somebody else's main work: it is not made small at the cost of its speed.
-gather "$target/tuned" "-Cprofile-use=$work/all.profdata -Cllvm-args=-pgso=false" ironclad ironclad-store ironclad-apiserver ironclad-ingress
+flags="-Cprofile-use=$work/all.profdata -Cllvm-args=-pgso=false"
+# A lone request finds little of its code in the processor's caches: what it runs of each function is laid in a row, and the rest elsewhere.
+flags+=" -Cllvm-args=-enable-ext-tsp-block-placement -Cllvm-args=-enable-split-machine-functions"
+gather "$target/tuned" "$flags" ironclad ironclad-store ironclad-apiserver ironclad-ingress
 echo "They are in $target/tuned."
