@@ -12,7 +12,7 @@ const CRATES: &[(&str, f64, &[&str])] = &[
     ("api", 28.9, &[]),
     ("wire", 0.1, &[]),
     ("auth", 1.25, &[]),
-    ("daemon", 2.7, &["auth"]),
+    ("daemon", 2.75, &["auth"]),
     ("client", 3.5, &["api", "wire", "daemon"]),
     ("store", 12.4, &["wire", "daemon"]),
     ("apiserver", 17.25, &["api", "wire", "auth", "daemon"]),
@@ -24,7 +24,7 @@ const CRATES: &[(&str, f64, &[&str])] = &[
     ("ingress", 1.55, &["api", "client", "daemon"]),
     (
         "cli",
-        9.25,
+        9.26,
         &[
             "api",
             "wire",

@@ -6,6 +6,7 @@
 //! metrics go ([`Metrics`]). [`disk`] is what survives a power cut. [`channel`] and [`serve`] are the two ends of every connection, over
 //! TLS ([`tls`]) or in memory.
 
+pub mod aside;
 mod authority;
 pub mod call;
 pub mod channel;

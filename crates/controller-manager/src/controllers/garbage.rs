@@ -440,6 +440,7 @@ fn follow(
         }
         kinds.contains(kind)
     });
+    let _aside = daemon::aside::enter();
     for kind in kinds {
         followed.entry(kind).or_insert_with_key(|kind| {
             let (synced, end) = (Arc::<AtomicBool>::default(), leading.child_token());
