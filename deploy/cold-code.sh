@@ -5,8 +5,8 @@ set -euo pipefail
 [ -n "${IN_NAMESPACE:-}" ] || IN_NAMESPACE=1 exec unshare --net "$0" "$@"
 export LC_ALL=C
 programs=$1 images=$2 crates=$(dirname "$0")/../crates work=$(mktemp -d)
-# The linker tries each on every function, and further ones are below 2 KiB.
-PATTERNS=1500
+# The linker tries each on every function, and further ones gain little.
+PATTERNS=2500
 
 ironclad() { "$programs/ironclad" "$@" --data-dir "$work/data"; }
 clean() {
