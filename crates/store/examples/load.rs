@@ -11,8 +11,8 @@
 //!
 //! With `pids` of the servers it adds their processor time per operation and their resident memory.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
@@ -37,6 +37,8 @@ use wire::etcdserverpb::{
 const CLIENTS_PER_CONNECTION: usize = 8;
 /// Writes after which `overwrite` compacts.
 const COMPACT_EVERY: u64 = 50_000;
+/// What values are cut from: more than the largest, and than any compression looks back.
+const NOISE_BYTES: usize = 4 << 20;
 /// How long a server may take to start.
 const WAIT_MAX: Duration = Duration::from_secs(120);
 /// What is measured begins after this.
@@ -142,7 +144,6 @@ async fn one_client(
     end: Duration,
 ) -> anyhow::Result<Vec<Duration>> {
     let mut random = StdRng::seed_from_u64(id);
-    let value: Bytes = (0..plan.bytes).map(|_| random.random::<u8>()).collect();
     let mut took = Vec::new();
     loop {
         let start = clock.monotonic();
@@ -151,8 +152,8 @@ async fn one_client(
         }
         let key = key(random.random_range(0..plan.keys));
         match plan.operation.as_str() {
-            "put" => drop(client.put(put(key, &value)).await?),
-            "txn" => drop(client.txn(txn(key, &value)).await?),
+            "put" => drop(client.put(put(key, &noise(plan.bytes))).await?),
+            "txn" => drop(client.txn(txn(key, &noise(plan.bytes))).await?),
             other => {
                 let serializable = other == "get-any";
                 client.range(RangeRequest { key, serializable, ..Default::default() }).await?;
@@ -166,6 +167,18 @@ async fn one_client(
 
 fn key(number: u64) -> Bytes {
     format!("/registry/load/key-{number:012}").into()
+}
+
+/// A value that is like no recent one: ours compresses what it writes, and shall gain nothing by that here.
+fn noise(bytes: usize) -> Bytes {
+    static NOISE: LazyLock<Bytes> = LazyLock::new(|| {
+        let mut all = vec![0; NOISE_BYTES];
+        StdRng::seed_from_u64(0).fill(&mut all[..]);
+        all.into()
+    });
+    static TAKEN: AtomicUsize = AtomicUsize::new(0);
+    let from = TAKEN.fetch_add(bytes, Ordering::Relaxed) % (NOISE_BYTES - bytes);
+    NOISE.slice(from..from + bytes)
 }
 
 fn put(key: Bytes, value: &Bytes) -> PutRequest {
@@ -191,10 +204,9 @@ fn txn(key: Bytes, value: &Bytes) -> TxnRequest {
 
 /// Writes so many times, key after key.
 async fn write(plan: &Plan, channel: &Channel, count: u64) -> anyhow::Result<()> {
-    let value = Bytes::from(vec![b'v'; plan.bytes]);
     let puts = tokio_stream::iter(0..count).map(|number| {
         let mut client = KvClient::new(channel.clone());
-        let request = put(key(number % plan.keys), &value);
+        let request = put(key(number % plan.keys), &noise(plan.bytes));
         async move {
             let answer = client.put(request).await?.into_inner();
             let revision = answer.header.map_or(0, |header| header.revision);
@@ -254,11 +266,10 @@ async fn watch(plan: &Plan) -> anyhow::Result<()> {
         heard.recv().await.context("a watcher ended")?; // it is there
     }
     let mut client = KvClient::new(channels[0].clone());
-    let value = Bytes::from(vec![b'v'; plan.bytes]);
     let end = clock.monotonic() + Duration::from_secs(plan.seconds);
     let (cpu, start, mut took) = (cpu_time(plan), clock.monotonic(), Vec::new());
     while clock.monotonic() < end {
-        client.put(put(key(0), &value)).await?;
+        client.put(put(key(0), &noise(plan.bytes))).await?;
         let answered = clock.monotonic();
         let mut last = answered;
         for _ in 0..plan.clients {

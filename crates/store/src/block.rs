@@ -18,7 +18,7 @@ const HEAD_BYTES: usize = REVISION_BYTES + 4;
 pub type Block = (Revision, Vec<u8>);
 
 /// No input of LZ4 becomes more than so many times as long.
-const RATIO_MAX: usize = 255;
+pub(crate) const RATIO_MAX: usize = 255;
 
 /// Stands before the size of a large value that is elsewhere, where else the kind of the change stands.
 const ELSEWHERE: u8 = 255;

@@ -4,7 +4,9 @@
 //! far the segment was durable when the record was written. After a crash this tells a torn tail,
 //! which was never acknowledged and is cut off, from a corrupt middle, which is refused. Space is
 //! filled with zeros ahead of the writes, so that a sync need not commit the file's new length.
-//! Only a start reads the log, so it is written past the page cache, in whole blocks.
+//! Only a start reads the log, so it is written past the page cache, in whole blocks, and entries are packed.
+
+mod packing;
 
 use std::collections::VecDeque;
 use std::io::{self, Read as _};
@@ -15,10 +17,11 @@ use daemon::{Clock, Disk, DiskFile as _, SystemDisk};
 use prometheus_client::metrics::histogram::Histogram;
 
 use crate::snapshot::Mark;
+use packing::{Packer, Unpacker};
 
-/// The format that is written, and the oldest that is read; others are refused by name. Format 2 has no joint changes of
-/// members, and is the same otherwise.
-const FORMAT: u16 = 3;
+/// The format that is written, and the oldest that is read; others are refused by name. Format 3 has no packed entries,
+/// and format 2 no joint changes of members either.
+const FORMAT: u16 = 4;
 const FORMAT_MIN: u16 = 2;
 const MAGIC: &[u8; 6] = b"ICWAL\n";
 const HEADER_BYTES: usize = 16;
@@ -30,7 +33,7 @@ const BEGINNING_BYTES: u64 = 4 << 10;
 /// How large the pieces of a log are; the simulation takes smaller ones.
 #[derive(Debug, Clone, Copy)]
 pub struct Sizes {
-    /// Data after which a new segment begins.
+    /// Data after which a new segment begins, packed or unpacked: a start reads whole ones.
     pub segment_bytes: usize,
     /// Zeros written ahead at once. So much is always kept ahead, too: what still fits when the
     /// disk is full.
@@ -43,10 +46,13 @@ impl Default for Sizes {
     }
 }
 
+/// An entry of the formats before 4: term, index, kind, data.
 const KIND_ENTRY: u32 = 1;
 const KIND_VOTE: u32 = 2;
 const KIND_SEAL: u32 = 3;
 const KIND_BEGIN: u32 = 4;
+/// An entry: term, index, kind, length of its data, and that packed.
+const KIND_PACKED: u32 = 5;
 
 /// One entry of the replicated log.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -168,6 +174,7 @@ pub struct Log<D: Disk = SystemDisk> {
     buffer: Vec<u8>,
     /// What is written of the block in which they begin; it is written again with them.
     begun: Vec<u8>,
+    packer: Packer,
     timer: Option<Timer>,
 }
 
@@ -238,6 +245,7 @@ impl<D: Disk> Log<D> {
             vote: recovered.vote,
             buffer: Vec::new(),
             begun: header(sequence),
+            packer: Packer::new(),
             timer: None,
         };
         log.vote(log.vote);
@@ -257,8 +265,9 @@ impl<D: Disk> Log<D> {
             EntryKind::Member => 1,
             EntryKind::Members => 2,
         };
-        let head = [entry.term.to_le_bytes(), entry.index.to_le_bytes(), kind.to_le_bytes()];
-        self.record(KIND_ENTRY, &[head.as_flattened(), &entry.data]);
+        let head = [entry.term, entry.index, kind, entry.data.len() as u64].map(u64::to_le_bytes);
+        let packed = self.packer.pack(&entry.data);
+        self.record(KIND_PACKED, &[head.as_flattened(), &packed]);
         self.last_index = entry.index;
     }
 
@@ -299,7 +308,7 @@ impl<D: Disk> Log<D> {
             timer.seconds.observe(took.as_secs_f64());
         }
         self.synced = end;
-        if self.offset >= self.sizes.segment_bytes {
+        if self.offset.max(self.packer.taken) >= self.sizes.segment_bytes {
             self.roll()?;
         }
         Ok(())
@@ -324,12 +333,6 @@ impl<D: Disk> Log<D> {
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.full
-    }
-
-    /// Bytes of all segments, about.
-    #[must_use]
-    pub fn bytes(&self) -> usize {
-        self.old.len() * self.sizes.segment_bytes + self.offset
     }
 
     /// How many segments there are beside the active one.
@@ -390,7 +393,7 @@ impl<D: Disk> Log<D> {
         self.old.push_back(Segment { path, last_index: self.last_index });
         (self.offset, self.synced) = (HEADER_BYTES, HEADER_BYTES);
         self.zeroed = self.sizes.ahead_bytes;
-        self.begun = header(self.sequence);
+        (self.begun, self.packer) = (header(self.sequence), Packer::new());
         self.vote(self.vote);
         self.sync()
     }
@@ -548,7 +551,9 @@ fn first_index<D: Disk>(disk: &D, path: &Path) -> io::Result<Option<u64>> {
     while let Some((len, kind)) = word(&bytes, at).zip(word(&bytes, at + 12)) {
         match kind {
             KIND_VOTE => at = (at + RECORD_BYTES).saturating_add(len as usize).next_multiple_of(8),
-            KIND_ENTRY => return Ok(long(&bytes, at + RECORD_BYTES + 8).filter(|first| *first > 0)),
+            KIND_ENTRY | KIND_PACKED => {
+                return Ok(long(&bytes, at + RECORD_BYTES + 8).filter(|first| *first > 0));
+            }
             _ => break,
         }
     }
@@ -571,7 +576,7 @@ fn read_segment<D: Disk>(
     if !(FORMAT_MIN..=FORMAT).contains(&format) {
         return Err(LogError::Format { path: path.to_owned(), found: format });
     }
-    let mut at = HEADER_BYTES;
+    let (mut at, mut unpacker) = (HEADER_BYTES, Unpacker::new());
     while let Some(record) = record_at(&bytes, number, at) {
         match record.kind {
             KIND_SEAL => return Ok(()),
@@ -591,8 +596,8 @@ fn read_segment<D: Disk>(
                 recovered.begin = Mark { index, term };
                 recovered.entries.clear();
             }
-            KIND_ENTRY => {
-                let entry = read_entry(record.body).ok_or_else(|| corrupt(at))?;
+            KIND_ENTRY | KIND_PACKED => {
+                let entry = read_entry(&record, &mut unpacker).ok_or_else(|| corrupt(at))?;
                 keep(entry, path, recovered)?;
             }
             _ => return Err(corrupt(at)),
@@ -613,15 +618,19 @@ fn read_segment<D: Disk>(
     seal(disk, path, number, at, bytes.len())
 }
 
-fn read_entry(body: &[u8]) -> Option<Entry> {
+fn read_entry(record: &Record, unpacker: &mut Unpacker) -> Option<Entry> {
+    let body = record.body;
     let kind = match long(body, 16)? {
         0 => EntryKind::Operation,
         1 => EntryKind::Member,
         2 => EntryKind::Members,
         _ => return None,
     };
-    let data = Bytes::copy_from_slice(body.get(24..)?);
-    Some(Entry { term: long(body, 0)?, index: long(body, 8)?, kind, data })
+    let data = match record.kind {
+        KIND_PACKED => unpacker.unpack(body.get(32..)?, long(body, 24)?.try_into().ok()?)?,
+        _ => body.get(24..)?.to_vec(),
+    };
+    Some(Entry { term: long(body, 0)?, index: long(body, 8)?, kind, data: data.into() })
 }
 
 fn keep(entry: Entry, path: &Path, recovered: &mut Recovered) -> Result<(), LogError> {

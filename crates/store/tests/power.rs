@@ -26,8 +26,10 @@ fn entry(index: u64) -> Entry {
         Op::Compact(CompactionRequest { revision, physical: false })
     } else {
         let key = format!("k{}", index % 5).into();
-        let len = usize::try_from(index * 7 % 300).unwrap();
-        Op::Put(PutRequest { key, value: vec![b'v'; len].into(), ..Default::default() })
+        // Most values cannot be packed; each third is like the one before, and is written as a reference to it.
+        let mut rng = Rng::new(index - u64::from(index.is_multiple_of(3)));
+        let value = (0..index * 11 % 400).map(|_| rng.number().to_le_bytes()[0]).collect();
+        Op::Put(PutRequest { key, value, ..Default::default() })
     };
     let (term, data) = (1 + index / 20, op.encode().into());
     Entry { term, index, kind: EntryKind::Operation, data }

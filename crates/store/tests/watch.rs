@@ -1,5 +1,6 @@
 //! Watches of the past, through the services of a member in memory.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use rand::rngs::StdRng;
@@ -139,7 +140,11 @@ async fn a_watcher_whose_history_the_disk_lost_is_told() {
         let success = puts.map(|put| RequestOp { request: Some(Request::RequestPut(put)) });
         kv.txn(TxnRequest { success: success.collect(), ..Default::default() }).await.unwrap();
     }
-    // Until the last of them is archived, so that it is the watch which finds out.
+    // Until the last of them is archived, so that it is the watch which finds out. Memory lets go of them with the next write.
+    while member.engine().archived.load(Ordering::Acquire) < 301 {
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    kv.put(PutRequest { key: "other".into(), ..Default::default() }).await.unwrap();
     tokio::time::sleep(Duration::from_secs(2)).await;
     let lost = destroy(&dir.path().join("state")).unwrap();
     assert!(lost > 50 << 20, "only {lost} bytes of state were on disk");
@@ -161,10 +166,12 @@ async fn a_watcher_whose_history_the_disk_lost_is_told() {
         }
         "the member ended".to_owned()
     };
-    let end = tokio::time::timeout(Duration::from_secs(30), end).await.expect("an end in time");
+    let end = tokio::time::timeout(Duration::from_secs(30), end).await;
+    // Before any panic: the runtime waits for the member's threads.
+    ctx.shutdown.cancel();
+    let end = end.unwrap_or_else(|_| panic!("no end in time, after {heard} revisions"));
     assert!(!end.is_empty());
     println!("heard {heard} revisions, then {end}");
-    ctx.shutdown.cancel();
     drop(stream);
     // The state cannot be closed cleanly any more, and may say so.
     drop(ctx.tasks.join().await);

@@ -11,13 +11,15 @@ fn entry(index: u64) -> Entry {
     Entry { term: 1, index, kind: EntryKind::Operation, data }
 }
 
-fn written(dir: &Path, count: u64) -> PathBuf {
-    let (mut log, _) = open(dir).unwrap();
+/// A segment with so many entries, and where each begins.
+fn written(dir: &Path, count: u64) -> (PathBuf, Vec<usize>) {
+    let ((mut log, _), mut starts) = (open(dir).unwrap(), Vec::new());
     for index in 1..=count {
+        starts.push(log.offset);
         log.entry(&entry(index));
         log.sync().unwrap();
     }
-    log.path.clone()
+    (log.path.clone(), starts)
 }
 
 fn indices(dir: &Path) -> Vec<u64> {
@@ -43,11 +45,11 @@ fn what_was_synced_is_there_again() {
 #[test]
 fn a_torn_tail_is_cut_off_wherever_it_tears() {
     let whole = tempfile::tempdir().unwrap();
-    let path = written(whole.path(), 5);
+    let (path, starts) = written(whole.path(), 5);
     let bytes = std::fs::read(&path).unwrap();
     let end = bytes.iter().rposition(|b| *b != 0).unwrap() + 1;
-    let last = 16 + 16 + 24 + 4 * (16 + 24 + 104);
-    for cut in (last..end).step_by(7) {
+    assert!(end > starts[4] + RECORD_BYTES);
+    for cut in (starts[4]..end).step_by(3) {
         let dir = tempfile::tempdir().unwrap();
         let mut torn = bytes.clone();
         torn[cut..].fill(0);
@@ -60,12 +62,12 @@ fn a_torn_tail_is_cut_off_wherever_it_tears() {
 #[test]
 fn a_corrupt_middle_is_refused_with_its_place() {
     let dir = tempfile::tempdir().unwrap();
-    let path = written(dir.path(), 5);
+    let (path, starts) = written(dir.path(), 5);
     let mut bytes = std::fs::read(&path).unwrap();
-    bytes[250] ^= 1;
+    bytes[starts[1] + 50] ^= 1;
     std::fs::write(&path, bytes).unwrap();
     let error = open(dir.path()).unwrap_err();
-    assert!(matches!(error, LogError::Corrupt { offset: 200, .. }), "{error}");
+    assert!(matches!(error, LogError::Corrupt { offset, .. } if offset == starts[1]), "{error}");
 }
 
 #[test]
@@ -87,7 +89,7 @@ fn later_entries_of_one_unsynced_batch_do_not_make_its_torn_start_corrupt() {
 #[test]
 fn another_format_is_refused_by_name() {
     let dir = tempfile::tempdir().unwrap();
-    let path = written(dir.path(), 1);
+    let (path, _) = written(dir.path(), 1);
     let mut bytes = std::fs::read(&path).unwrap();
     bytes[6] = 9;
     std::fs::write(&path, bytes).unwrap();
