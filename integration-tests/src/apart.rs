@@ -201,7 +201,16 @@ impl Apart {
     /// # Errors
     /// When its certificates cannot be read.
     pub fn client(&self) -> anyhow::Result<client::Client> {
-        crate::connect("https://127.0.0.1:6443", &self.etc().join("pki"))
+        self.client_of("admin")
+    }
+
+    /// A client with the certificate of this name, such as a daemon's.
+    ///
+    /// # Errors
+    /// When it cannot be read.
+    pub fn client_of(&self, who: &str) -> anyhow::Result<client::Client> {
+        let channel = crate::channel("https://127.0.0.1:6443", &self.etc().join("pki"), who)?;
+        Ok(client::Client::new(channel, "test"))
     }
 
     /// Looks at the cluster from now on.

@@ -196,7 +196,7 @@ impl Cluster {
     /// # Errors
     /// When its certificates cannot be read.
     pub fn channel(&self) -> anyhow::Result<daemon::Channel> {
-        channel(&format!("https://127.0.0.1:{}", self.port), &self.dir().join("pki"))
+        channel(&format!("https://127.0.0.1:{}", self.port), &self.dir().join("pki"), "admin")
     }
 
     /// Looks at it from now on.
@@ -250,15 +250,15 @@ pub fn printed(dir: &Path, pod: &serde_json::Value, container: &str) -> anyhow::
 /// # Errors
 /// When they cannot be read.
 pub fn connect(url: &str, pki: &Path) -> anyhow::Result<client::Client> {
-    Ok(client::Client::new(channel(url, pki)?, "test"))
+    Ok(client::Client::new(channel(url, pki, "admin")?, "test"))
 }
 
-fn channel(url: &str, pki: &Path) -> anyhow::Result<daemon::Channel> {
+fn channel(url: &str, pki: &Path, who: &str) -> anyhow::Result<daemon::Channel> {
     daemon::tls::install_provider();
     let read = |name: &str| std::fs::read_to_string(pki.join(name)).context(name.to_owned());
     let tls = daemon::tls::ClientTls {
         ca: read("ca.crt")?,
-        identity: Some((read("admin.crt")?, read("admin.key")?)),
+        identity: Some((read(&format!("{who}.crt"))?, read(&format!("{who}.key"))?)),
         server_name: None,
     };
     daemon::channel::connect(url, Some(&tls))

@@ -19,6 +19,7 @@ mod kubectl;
 mod lab_compose;
 mod machines;
 mod modes;
+mod order;
 mod pods;
 mod policies;
 mod proxied;
@@ -67,6 +68,7 @@ fn main() -> ExitCode {
         lab_compose::trials(),
         machines::trials(),
         modes::trials(),
+        order::trials(),
         pods::trials(),
         policies::trials(),
         proxied::trials(),

@@ -14,6 +14,7 @@ use tonic::{Request as Call, Response as Reply, Status};
 use wire::apiserver as pb;
 use wire::apiserver::objects_server::Objects;
 
+use crate::layers::rbac::Attributes;
 use crate::registry::Api;
 use crate::registry::watch::{Event, EventKind};
 use crate::request::{
@@ -551,12 +552,20 @@ impl Objects for Service {
         call: Call<pb::ResourcesRequest>,
     ) -> Result<Reply<pb::ResourcesReply>, Status> {
         let user = user(&call)?;
-        let path = crate::layers::rbac::Attributes {
-            verb: "get",
-            path: "/apis",
-            ..crate::layers::rbac::Attributes::default()
-        };
+        let path = Attributes { verb: "get", path: "/apis", ..Attributes::default() };
         self.api.authorizer.check(&user, &path).map_err(|error| status(&error))?;
+        let wants_changed = call.get_ref().changed;
+        if wants_changed {
+            self.api.catch_up().await.map_err(|error| status(&error))?;
+        }
+        let changed = |row: &Resource| {
+            let (verb, group, resource) = ("watch", &*row.group, &*row.plural);
+            let all = Attributes { verb, group, resource, ..Attributes::default() };
+            let is_told = wants_changed
+                && row.verbs.iter().any(|has| has == verb)
+                && self.api.authorizer.allows(&user, &all);
+            if is_told { self.api.shelf(row).changed() } else { 0 }
+        };
         let texts = |list: &[std::borrow::Cow<'static, str>]| -> Vec<String> {
             list.iter().map(ToString::to_string).collect()
         };
@@ -575,6 +584,7 @@ impl Objects for Service {
             verbs: texts(&row.verbs),
             subresources: row.subresources.iter().map(|s| s.name.to_string()).collect(),
             columns: row.columns.iter().map(column).collect(),
+            changed: changed(row),
         });
         Ok(Reply::new(pb::ResourcesReply { kinds: kinds.collect() }))
     }

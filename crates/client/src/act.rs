@@ -292,6 +292,8 @@ pub struct Plan {
     pub actions: Vec<Action>,
     /// Decide again after this long even if nothing changes.
     pub requeue_after: Option<Duration>,
+    /// See [`Plan::if_current`].
+    pub if_current: bool,
 }
 
 impl Plan {
@@ -337,6 +339,13 @@ impl Plan {
     pub fn requeue_after(mut self, delay: Duration) -> Self {
         self.requeue_after = Some(self.requeue_after.map_or(delay, |d| d.min(delay)));
         self
+    }
+
+    /// For what follows from an object's not being in the cache, and cannot be taken back: watches of two kinds keep no order
+    /// between them. It is done only if it still follows once the kinds that wake the controller have caught up with the server.
+    #[must_use]
+    pub fn if_current(self) -> Self {
+        Self { if_current: !self.is_empty(), ..self }
     }
 
     /// Only what it writes to statuses: also right where something else was refused.
@@ -433,7 +442,7 @@ pub struct Done {
 /// Runs plans.
 #[derive(Clone, Debug)]
 pub struct Executor {
-    client: Client,
+    pub(crate) client: Client,
     events: Recorder,
 }
 

@@ -415,6 +415,22 @@ impl Cache {
         }
     }
 
+    /// Waits until the kinds of these names show everything that was written before this call. Where only some objects of a
+    /// kind are selected that may take until the watch's next bookmark.
+    ///
+    /// # Errors
+    /// When the server does not say how far it is.
+    pub async fn catch_up(&self, client: &Client, kinds: &[&str]) -> Result<(), Error> {
+        let served = client.last_changes().await?;
+        for slot in kinds.iter().map(|kind| self.slot(kind)) {
+            let resource = slot.kind.key("", "").and_then(|key| key.resource);
+            let changed =
+                served.iter().find(|it| it.resource == resource).map_or(0, |it| it.changed);
+            until(&self.shared.progress, || slot.store.read().revision() >= changed).await;
+        }
+        Ok(())
+    }
+
     /// Told (as a counter) whenever objects have changed. Look at the cache, not at the number.
     #[must_use]
     pub fn changes(&self) -> watch::Receiver<u64> {

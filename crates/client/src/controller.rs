@@ -230,11 +230,19 @@ async fn work(
     clock: &Clock,
     key: Key,
 ) {
-    let Some(plan) = (controller.decide)(cache, &key, None, clock.now()) else {
+    let decide = || (controller.decide)(cache, &key, None, clock.now());
+    let Some(plan) = decide() else {
         queue.forget(&key);
         queue.done(&key);
         return;
     };
+    if plan.if_current
+        && !(catch_up(controller, cache, executor).await && decide().as_ref() == Some(&plan))
+    {
+        queue.retry(&key);
+        queue.done(&key);
+        return;
+    }
     let requeue_after = plan.requeue_after;
     let done = if plan.is_empty() { Done::default() } else { executor.run(plan).await };
     shown(controller, cache, &key, &done).await;
@@ -258,6 +266,17 @@ async fn work(
         queue.add_after(key.clone(), delay);
     }
     queue.done(&key);
+}
+
+/// Whether the kinds that wake the controller have caught up with the server in time.
+async fn catch_up(controller: &Row, cache: &Cache, executor: &Executor) -> bool {
+    let kinds: Vec<&str> = controller.wakes.iter().map(|wake| wake.kind).collect();
+    let end = tokio::time::timeout(EXPECT_TIMEOUT, cache.catch_up(&executor.client, &kinds)).await;
+    let is_current = matches!(end, Ok(Ok(())));
+    if !is_current {
+        tracing::info!(controller = controller.name, ?end, "cache may be behind, trying again");
+    }
+    is_current
 }
 
 /// Waits until the cache shows what was written.

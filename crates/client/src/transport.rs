@@ -91,7 +91,7 @@ impl Kind {
         }
     }
 
-    fn key(&self, namespace: &str, name: &str) -> Option<pb::Key> {
+    pub(crate) fn key(&self, namespace: &str, name: &str) -> Option<pb::Key> {
         Some(pb::Key {
             resource: Some(pb::Resource {
                 group: self.group.clone(),
@@ -609,7 +609,16 @@ impl Client {
     /// # Errors
     /// Whatever the server says.
     pub async fn resources(&self) -> Result<Vec<pb::ResourceKind>> {
-        let request = timed(pb::ResourcesRequest {});
+        let request = timed(pb::ResourcesRequest { changed: false });
+        Ok(call!(self, resources, request)?.kinds)
+    }
+
+    /// The same, each with the revision at which an object of it was last `changed`, if we may watch all of them.
+    ///
+    /// # Errors
+    /// Whatever the server says.
+    pub async fn last_changes(&self) -> Result<Vec<pb::ResourceKind>> {
+        let request = timed(pb::ResourcesRequest { changed: true });
         Ok(call!(self, resources, request)?.kinds)
     }
 

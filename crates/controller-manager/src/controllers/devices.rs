@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use client::act::controlled_by;
 use client::cache::Changed;
@@ -29,8 +28,6 @@ const FINALIZER: &str = "resource.kubernetes.io/delete-protection";
 const CONSUMERS_MAX: usize = 256;
 /// What the API server adds five letters and a hyphen to.
 const PREFIX_BYTES_MAX: usize = 57;
-/// Pods and claims are seen by two watches; this much later the other has caught up.
-const LOOK_AGAIN: Duration = Duration::from_secs(5);
 
 fn claims(pod: &Pod) -> &[PodResourceClaim] {
     pod.spec.as_ref().and_then(|s| s.resource_claims.as_deref()).unwrap_or_default()
@@ -211,8 +208,6 @@ pub struct SeenClaim {
     claim: Arc<ResourceClaim>,
     /// By name.
     pods: BTreeMap<String, Arc<Pod>>,
-    /// Whether pods have been seen as they were when the claim was written.
-    current: bool,
 }
 
 /// Gives back what no pod uses any more.
@@ -244,9 +239,7 @@ impl Controller for ClaimRelease {
         let pods =
             names.filter_map(|name| Some((name.clone(), cache.get::<Pod>(&key.namespace, name)?)));
         let pods = pods.collect();
-        let written = claim.metadata.resource_version.as_deref().and_then(|v| v.parse().ok());
-        let current = cache.revision::<Pod>() >= written.unwrap_or(0);
-        Some(SeenClaim { claim, pods, current })
+        Some(SeenClaim { claim, pods })
     }
 
     fn reconcile(seen: &SeenClaim, _: Timestamp) -> Plan {
@@ -259,11 +252,7 @@ impl Controller for ClaimRelease {
             let stays = match seen.pods.get(&user.name) {
                 _ if !plain || user.resource != "pods" => true,
                 Some(pod) => pod.metadata.uid.as_ref() == Some(&user.uid) && !is_over(pod),
-                None if seen.current => false,
-                None => {
-                    plan = plan.requeue_after(LOOK_AGAIN);
-                    true
-                }
+                None => false,
             };
             left.extend(stays.then_some(user));
         }
@@ -293,6 +282,7 @@ impl Controller for ClaimRelease {
             pod.metadata.uid.as_ref() != Some(&owner.uid) || is_over(pod)
         });
         plan.maybe((left.is_empty() && over && !deleting).then(|| Action::delete(claim)))
+            .if_current()
     }
 }
 

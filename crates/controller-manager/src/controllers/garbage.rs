@@ -1,7 +1,8 @@
 //! The garbage collector: dependents go when their owners are gone, before them, or are let go.
 //!
 //! One graph of all objects by uid, kept by a watch of every kind's metadata; [`Graph::decide`] is pure. An owner that the
-//! graph does not know may only not have been seen yet: nothing goes before the API server was asked. Specified by
+//! graph does not know may only not have been seen yet: nothing goes before the API server was asked. The same holds
+//! for dependents: an owner that waits for them goes when all watches have caught up. Specified by
 //! <https://kubernetes.io/docs/concepts/architecture/garbage-collection/>.
 
 mod owners;
@@ -9,7 +10,6 @@ mod owners;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use client::transport::{Delete, Scope};
@@ -19,7 +19,7 @@ use futures::StreamExt as _;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use wire::apiserver as pb;
@@ -46,6 +46,8 @@ const RETRY_MOST: Duration = Duration::from_secs(30);
 const IGNORED: [&str; 1] = ["events"];
 /// How long all others wait for a kind that cannot be listed.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long they wait for a watch that is behind.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The metadata that matters here.
 #[derive(Debug, Default, Deserialize)]
@@ -301,14 +303,6 @@ impl Graph {
         steps
     }
 
-    /// Takes those out of the work who leave orphans: with a kind that is not known, they would miss some, which would be deleted.
-    fn take_orphaning(&mut self) -> BTreeSet<String> {
-        let orphans = |uid: &String| self.nodes.get(uid).is_some_and(|node| node.waits_for(ORPHAN));
-        let taken;
-        (taken, self.dirty) = std::mem::take(&mut self.dirty).into_iter().partition(orphans);
-        taken
-    }
-
     /// The dependents that block it go first, then it goes.
     fn before(&self, uid: &str, node: &Node) -> Vec<Step> {
         let blocking = self
@@ -347,7 +341,8 @@ struct Shared {
 /// A kind that is watched.
 #[derive(Debug)]
 struct Followed {
-    synced: Arc<AtomicBool>,
+    /// The revision up to which the graph has the kind; 0 while no watch runs that has brought all of it.
+    reached: watch::Receiver<i64>,
     since: Instant,
     end: CancellationToken,
 }
@@ -381,7 +376,7 @@ pub async fn run(
             () = tokio::time::sleep_until(refresh) => match shared.client.resources().await {
                 Ok(kinds) => {
                     shared.kinds.set(&kinds);
-                    follow(&shared, collectable(kinds), &mut followed, &ctx, &leading);
+                    follow(&shared, collectable(kinds).into_keys().collect(), &mut followed, &ctx, &leading);
                     shared.graph.lock().place();
                     shared.woken.notify_one();
                     let next = if std::mem::take(&mut changed) { KINDS_AGAIN } else { KINDS_EVERY };
@@ -402,17 +397,14 @@ pub async fn run(
                 shared.woken.notify_one();
             }
             () = shared.woken.notified() => {
-                let synced = |f: &Followed| f.synced.load(Ordering::Acquire) || f.since.elapsed() >= SYNC_TIMEOUT;
+                let synced = |f: &Followed| *f.reached.borrow() > 0 || f.since.elapsed() >= SYNC_TIMEOUT;
                 if !followed.values().all(synced) || followed.is_empty() {
                     continue;
                 }
                 if failed.is_empty() {
                     retry = Instant::now() + unsettled.delay();
                 }
-                if !followed.values().all(|f| f.synced.load(Ordering::Acquire)) {
-                    failed.extend(shared.graph.lock().take_orphaning());
-                }
-                failed.extend(collect(&shared).await);
+                failed.extend(leading.run_until_cancelled(collect(&shared, &followed)).await.into_iter().flatten());
                 if failed.is_empty() {
                     unsettled.reset();
                 }
@@ -443,39 +435,74 @@ fn follow(
     let _aside = daemon::aside::enter();
     for kind in kinds {
         followed.entry(kind).or_insert_with_key(|kind| {
-            let (synced, end) = (Arc::<AtomicBool>::default(), leading.child_token());
-            let follower = Follower {
-                shared: shared.clone(),
-                kind: Arc::new(kind.clone()),
-                synced: synced.clone(),
-            };
+            let ((told, reached), end) = (watch::channel(0), leading.child_token());
+            let follower =
+                Follower { shared: shared.clone(), kind: Arc::new(kind.clone()), reached: told };
             ctx.tasks.job(follower.run(end.clone()));
-            Followed { synced, since: Instant::now(), end }
+            Followed { reached, since: Instant::now(), end }
         });
     }
 }
 
-/// The kinds whose objects can be collected, each in one version.
-fn collectable(kinds: Vec<pb::ResourceKind>) -> BTreeSet<Kind> {
+/// The kinds whose objects can be collected, each in one version, and when they last changed if that was asked.
+fn collectable(kinds: Vec<pb::ResourceKind>) -> BTreeMap<Kind, i64> {
     let mut seen = BTreeSet::new();
     kinds
         .into_iter()
         .filter(|k| ["delete", "list", "watch"].iter().all(|v| k.verbs.iter().any(|w| w == v)))
-        .filter_map(|k| k.resource)
-        .filter(|r| !IGNORED.contains(&r.resource.as_str()))
-        .filter(|r| seen.insert((r.group.clone(), r.resource.clone())))
-        .map(|r| Kind { group: r.group, version: r.version, resource: r.resource })
+        .filter_map(|k| Some((k.resource?, k.changed)))
+        .filter(|(r, _)| !IGNORED.contains(&r.resource.as_str()))
+        .filter(|(r, _)| seen.insert((r.group.clone(), r.resource.clone())))
+        .map(|(r, at)| (Kind { group: r.group, version: r.version, resource: r.resource }, at))
         .collect()
 }
 
 /// Takes what has changed and does what follows; those with which it failed.
-async fn collect(shared: &Shared) -> Vec<String> {
+async fn collect(shared: &Shared, followed: &BTreeMap<Kind, Followed>) -> Vec<String> {
     let steps: Vec<(String, Vec<Step>)> = {
         let mut graph = shared.graph.lock();
         let dirty = std::mem::take(&mut graph.dirty);
         dirty.into_iter().map(|uid| (graph.decide(&uid), uid)).map(|(s, uid)| (uid, s)).collect()
     };
-    let steps = steps.into_iter().filter(|(_, steps)| !steps.is_empty()).collect::<Vec<_>>();
+    let steps = steps.into_iter().filter(|(_, steps)| !steps.is_empty());
+    let (mut owners, others): (Vec<_>, Vec<_>) =
+        steps.partition(|(_, steps)| matches!(steps[..], [Step::Unfinalize { .. }]));
+    let mut failed = settle_all(shared, others).await;
+    if owners.is_empty() {
+        return failed;
+    }
+    let caught_up = tokio::time::timeout(CATCH_UP_TIMEOUT, catch_up(shared, followed)).await;
+    // With whom it is otherwise now, the next round deals.
+    owners.retain(|(uid, steps)| shared.graph.lock().decide(uid) == *steps);
+    if caught_up != Ok(Some(())) {
+        // A dependent that is missed is deleted later. That is soon enough, but not for one that was to stay.
+        let orphans = |(_, steps): &mut (String, Vec<Step>)| {
+            matches!(steps[..], [Step::Unfinalize { finalizer: ORPHAN, .. }])
+        };
+        failed.extend(owners.extract_if(.., orphans).map(|(uid, _)| uid));
+    }
+    failed.extend(settle_all(shared, owners).await);
+    failed
+}
+
+/// Waits until the graph has everything that was written before this call; `None` where that cannot be known.
+async fn catch_up(shared: &Shared, followed: &BTreeMap<Kind, Followed>) -> Option<()> {
+    let kinds = shared.client.last_changes().await;
+    let kinds =
+        kinds.inspect_err(|error| tracing::info!(%error, "kinds could not be read")).ok()?;
+    let mut is_known = true;
+    for (kind, changed) in collectable(kinds) {
+        let mut reached = 0;
+        if let Some(mut watch) = followed.get(&kind).map(|it| it.reached.clone()) {
+            reached = watch.wait_for(|at| *at == 0 || *at >= changed).await.map_or(0, |at| *at);
+        }
+        is_known &= reached >= changed;
+    }
+    is_known.then_some(())
+}
+
+/// Does what follows for each object; those with which it failed.
+async fn settle_all(shared: &Shared, steps: Vec<(String, Vec<Step>)>) -> Vec<String> {
     let settled = futures::stream::iter(steps).map(|(uid, steps)| settle(shared, uid, steps));
     settled.buffer_unordered(SETTLED_AT_ONCE).filter_map(std::future::ready).collect().await
 }
@@ -588,7 +615,7 @@ async fn edit(
 struct Follower {
     shared: Arc<Shared>,
     kind: Arc<Kind>,
-    synced: Arc<AtomicBool>,
+    reached: watch::Sender<i64>,
 }
 
 impl Follower {
@@ -601,6 +628,7 @@ impl Follower {
                     tracing::debug!(kind = %self.kind, %error, "watch ended, trying again");
                 },
             }
+            self.reached.send_replace(0);
             tokio::select! {
                 () = end.cancelled() => return,
                 () = tokio::time::sleep(backoff.delay()) => {}
@@ -618,6 +646,7 @@ impl Follower {
         while let Some(event) = events.next().await {
             let Ok(event) = event else { return Ok(()) };
             backoff.reset();
+            let revision = event.object.as_ref().map_or(0, |object| object.revision);
             if event.initial_done {
                 if let Some(seen) = seen.take() {
                     // What a new watch does not show any more went while nobody watched.
@@ -629,12 +658,15 @@ impl Follower {
                         .for_each(|uid| graph.remove(uid));
                     graph.doubt();
                 }
-                self.synced.store(true, Ordering::Release);
+                self.reached.send_replace(revision);
                 self.shared.woken.notify_one();
                 continue;
             }
             let kind = event.r#type();
-            let Some(object) = event.object.filter(|o| !o.uid.is_empty()) else { continue };
+            let Some(object) = event.object.filter(|o| !o.uid.is_empty()) else {
+                self.reached.send_replace(revision);
+                continue;
+            };
             let mut graph = self.shared.graph.lock();
             if kind == pb::watch_event::Type::Deleted {
                 graph.remove(&object.uid);
@@ -649,6 +681,9 @@ impl Follower {
                 self.shared.woken.notify_one();
             }
             drop(graph);
+            if seen.is_none() {
+                self.reached.send_replace(revision);
+            }
             if self.kind.resource == DEFINITIONS {
                 self.shared.outdated.notify_one();
             } else if self.kind.group == super::migration::GROUP {

@@ -93,7 +93,7 @@ impl Controller for ClaimProtection {
         match holder {
             Holder::Pod => Plan::new(),
             Holder::Waiting if since < HEARD => Plan::new().requeue_after(HEARD - since),
-            Holder::Waiting | Holder::Nobody => let_go(&**claim, CLAIM),
+            Holder::Waiting | Holder::Nobody => let_go(&**claim, CLAIM).if_current(),
         }
     }
 }
@@ -166,7 +166,7 @@ impl Controller for ClassProtection {
     }
 
     fn reconcile((class, held): &Self::Seen, _: Timestamp) -> Plan {
-        if *held { Plan::new() } else { let_go(&**class, CLASS) }
+        if *held { Plan::new() } else { let_go(&**class, CLASS).if_current() }
     }
 }
 

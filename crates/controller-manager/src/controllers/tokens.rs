@@ -134,12 +134,13 @@ async fn look(
 ) -> Result<(), client::Error> {
     let key = Key::of(&secret.metadata);
     match (decide(secret, account, now), account) {
-        (Step::Delete, None) => {
+        (Step::Delete, _) => {
             // Accounts are seen by another watch than secrets: it is asked for before anything goes.
             let name = annotation(secret, NAME).unwrap_or_default();
             match client.get::<ServiceAccount>(&key.namespace, name).await {
-                Err(error) if error.is_not_found() => delete(client, secret, &key).await,
-                found => found.map(drop),
+                Ok(account) if decide(secret, Some(&account), now) != Step::Delete => Ok(()),
+                Err(error) if !error.is_not_found() => Err(error),
+                _ => delete(client, secret, &key).await,
             }
         }
         (Step::Invalidate | Step::Purge, _) if is_mounted(client, &key).await? => Ok(()),
@@ -150,7 +151,7 @@ async fn look(
                 .await
                 .map(drop)
         }
-        (Step::Delete | Step::Purge, Some(_)) => delete(client, secret, &key).await,
+        (Step::Purge, _) => delete(client, secret, &key).await,
         (Step::Fill, Some(account)) => fill(client, secret, account, &key).await,
         _ => Ok(()),
     }

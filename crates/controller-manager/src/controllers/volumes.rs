@@ -34,8 +34,6 @@ const STORAGE_PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
 const OLD_STORAGE_PROVISIONER: &str = "volume.beta.kubernetes.io/storage-provisioner";
 const IS_DEFAULT: &str = "storageclass.kubernetes.io/is-default-class";
 const STATIC: &str = "kubernetes.io/no-provisioner";
-/// How long a volume is let go before it is deleted: claims and volumes are seen by two watches.
-const RELEASED_FOR: Duration = Duration::from_secs(5);
 /// Between attempts to create the storage class.
 const RETRY_FIRST: Duration = Duration::from_millis(200);
 const RETRY_MOST: Duration = Duration::from_secs(30);
@@ -230,7 +228,7 @@ fn keep_bound(seen: &SeenClaim) -> Plan {
     let lost = |reason: &str, message: &str| {
         let lost = phase(claim, "Lost");
         let told = lost.as_ref().map(|_| event(claim, "Warning", reason, message));
-        Plan::new().maybe(lost).maybe(told)
+        Plan::new().maybe(lost).maybe(told).if_current()
     };
     let Some(volume) = &seen.named else {
         let message = "Bound claim has lost its PersistentVolume. Data on the volume is lost!";
@@ -420,7 +418,7 @@ impl Controller for VolumeReclaim {
         Some(SeenVolume { volume, claim })
     }
 
-    fn reconcile(seen: &SeenVolume, now: Timestamp) -> Plan {
+    fn reconcile(seen: &SeenVolume, _: Timestamp) -> Plan {
         let volume = &*seen.volume;
         let Some(spec) = &volume.spec else { return Plan::new() };
         let reserved =
@@ -440,7 +438,7 @@ impl Controller for VolumeReclaim {
                     _ => set_phase(volume, "Bound", ""),
                 }
             }
-            (Some(_), None) => released(volume, now),
+            (Some(_), None) => released(volume).if_current(),
         }
     }
 }
@@ -476,7 +474,7 @@ fn other_taken(volume: &PersistentVolume) -> Plan {
     Plan::new().push(Action::merge_if_unchanged(volume, change))
 }
 
-fn released(volume: &PersistentVolume, now: Timestamp) -> Plan {
+fn released(volume: &PersistentVolume) -> Plan {
     let status = volume.status.as_ref();
     let is_released = status.and_then(|s| s.phase.as_deref()) == Some("Released");
     let failed = status.and_then(|s| s.phase.as_deref()) == Some("Failed");
@@ -488,12 +486,6 @@ fn released(volume: &PersistentVolume, now: Timestamp) -> Plan {
     let policy = volume.spec.as_ref().and_then(|s| s.persistent_volume_reclaim_policy.as_deref());
     match (policy.unwrap_or("Retain"), by) {
         ("Delete", Some(PROVISIONER)) if volume.metadata.deletion_timestamp.is_none() => {
-            let since =
-                status.and_then(|s| s.last_phase_transition_time.as_ref()).map_or(now, |t| t.0);
-            let age = Duration::try_from(now.duration_since(since)).unwrap_or_default();
-            if age < RELEASED_FOR {
-                return Plan::new().requeue_after(RELEASED_FOR.saturating_sub(age));
-            }
             Plan::new().push(Action::delete(volume))
         }
         // Provisioners of others look after what they made.

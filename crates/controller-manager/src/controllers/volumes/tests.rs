@@ -157,21 +157,20 @@ fn a_claim_without_a_class_gets_the_default_one() {
 fn reclaim(
     volume: &Arc<PersistentVolume>,
     claim: Option<Arc<PersistentVolumeClaim>>,
-    at: &str,
 ) -> Vec<String> {
     let seen = SeenVolume { volume: volume.clone(), claim };
-    lines(&VolumeReclaim::reconcile(&seen, at.parse().unwrap()))
+    lines(&VolumeReclaim::reconcile(&seen, T.parse().unwrap()))
 }
 
 #[test]
 fn volumes_say_how_they_are() {
     let fresh = volume("v", "1Gi", &json!({"status": {"phase": "Pending"}}));
-    assert_eq!(reclaim(&fresh, None, T), ["status persistentvolumes v"]);
+    assert_eq!(reclaim(&fresh, None), ["status persistentvolumes v"]);
     let reserved = json!({"spec": {"claimRef": {"name": "c", "namespace": "ns", "uid": "u"}}});
     let held = volume("v", "1Gi", &reserved);
-    assert_eq!(reclaim(&held, Some(claim(&json!({}))), T), ["status persistentvolumes v"]);
+    assert_eq!(reclaim(&held, Some(claim(&json!({})))), ["status persistentvolumes v"]);
     let elsewhere = claim(&json!({"spec": {"volumeName": "w"}}));
-    assert_eq!(reclaim(&held, Some(elsewhere), T), ["patch persistentvolumes v"]);
+    assert_eq!(reclaim(&held, Some(elsewhere)), ["patch persistentvolumes v"]);
 }
 
 #[test]
@@ -187,22 +186,22 @@ fn a_volume_provisioned_in_vain_is_released() {
 }
 
 #[test]
-fn our_released_volumes_are_deleted_after_a_moment() {
+fn our_released_volumes_are_deleted() {
     let of = |phase: &str, policy: &str| {
         let more = json!({
             "metadata": {"annotations": {PROVISIONED_BY: PROVISIONER}},
             "spec": {"claimRef": {"name": "c", "namespace": "ns", "uid": "u"}, "persistentVolumeReclaimPolicy": policy},
-            "status": {"phase": phase, "lastPhaseTransitionTime": T},
+            "status": {"phase": phase},
         });
         volume("v", "1Gi", &more)
     };
-    assert_eq!(reclaim(&of("Bound", "Delete"), None, T), ["status persistentvolumes v"]);
-    assert!(reclaim(&of("Released", "Delete"), None, "2026-01-01T00:00:04Z").is_empty());
-    assert_eq!(
-        reclaim(&of("Released", "Delete"), None, "2026-01-01T00:00:05Z"),
-        ["delete persistentvolumes v"]
-    );
-    assert!(reclaim(&of("Released", "Retain"), None, "2026-01-01T01:00:00Z").is_empty());
+    assert_eq!(reclaim(&of("Bound", "Delete"), None), ["status persistentvolumes v"]);
+    assert_eq!(reclaim(&of("Released", "Delete"), None), ["delete persistentvolumes v"]);
+    for phase in ["Bound", "Released"] {
+        let seen = SeenVolume { volume: of(phase, "Delete"), claim: None };
+        assert!(VolumeReclaim::reconcile(&seen, T.parse().unwrap()).if_current, "{phase}");
+    }
+    assert!(reclaim(&of("Released", "Retain"), None).is_empty());
 }
 
 #[test]
@@ -213,6 +212,6 @@ fn our_volume_provisioned_in_vain_is_deleted_once() {
             "spec": {"claimRef": {"name": "c", "namespace": "ns", "uid": "u"}},
         });
         let elsewhere = claim(&json!({"spec": {"volumeName": "w"}}));
-        assert_eq!(reclaim(&volume("v", "1Gi", &more), Some(elsewhere), T).len(), actions);
+        assert_eq!(reclaim(&volume("v", "1Gi", &more), Some(elsewhere)).len(), actions);
     }
 }
