@@ -1,9 +1,16 @@
 //! Users who try to have more than they were given, and requests that are made to do harm.
 
-use hyper::Method;
+use std::time::Duration;
+
+use futures::{FutureExt as _, StreamExt as _};
+use http_body_util::{BodyStream, StreamBody};
+use hyper::body::Incoming;
+use hyper::{Method, Request};
 use integration_tests::members::soon;
 use integration_tests::servers::{Events, Rest, Servers};
 use serde_json::{Value, json};
+use tokio_util::sync::CancellationToken;
+use tower::ServiceExt as _;
 
 const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
 const HERE: &str = "/api/v1/namespaces/default";
@@ -51,8 +58,6 @@ async fn eve(admin: &Rest, mut rule: Value) -> Rest {
     )
     .await;
     ask(admin, &format!("POST {RBAC}/namespaces/default/rolebindings"), binding("eve"), 201).await;
-    // After a read, the server has seen all that was written.
-    ask(admin, &format!("GET {RBAC}/rolebindings"), "", 200).await;
     admin.with("impersonate-user", "eve")
 }
 
@@ -140,6 +145,95 @@ async fn a_crowd_gets_exactly_what_a_quota_has() {
         [201, 403].map(|code| answers.iter().filter(|answer| answer.0 == code).count()),
         [200, 40]
     );
+}
+
+#[tokio::test]
+async fn of_a_crowd_that_patches_one_object_none_is_turned_away() {
+    let (_servers, admin) = start().await;
+    ask(&admin, &format!("POST {HERE}/configmaps"), named("one"), 201).await;
+    let line = format!("PATCH {HERE}/configmaps/one");
+    let crowd = (0..200).map(|n| ask(&admin, &line, json!({"data": {n.to_string(): ""}}), 200));
+    futures::future::join_all(crowd).await;
+    let map = ask(&admin, &format!("GET {HERE}/configmaps/one"), "", 200).await;
+    assert_eq!(map["data"].as_object().unwrap().len(), 200);
+}
+
+/// Serves the store at another address, where all that its watches bring comes late.
+async fn late_watches(store: &str, ctx: &daemon::Context) -> String {
+    let store = daemon::channel::connect(store, None).unwrap();
+    let relay = tower::service_fn(move |request: Request<Incoming>| {
+        let late =
+            Duration::from_millis(if request.uri().path().ends_with("/Watch") { 150 } else { 0 });
+        let answer = store.clone().oneshot(request.map(tonic::body::Body::new));
+        async move {
+            let held = move |frame| tokio::time::sleep(late).map(|()| frame);
+            let answer = answer.await.unwrap();
+            Ok(answer.map(|body| StreamBody::new(BodyStream::new(body).map(held).buffered(1000))))
+        }
+    });
+    let listener = daemon::serve::bind("127.0.0.1:0", false).await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    ctx.tasks.job(daemon::serve::serve(listener, None, relay, ctx.clone()));
+    url
+}
+
+/// A client of a server whose cache is behind the store, and one of another server.
+async fn behind() -> (Servers, Rest, Rest) {
+    let mut servers = Servers::prepare(2).unwrap();
+    servers.start_store().unwrap();
+    servers.start_server(0).unwrap();
+    servers.ready(0).await.unwrap();
+    let ctx = daemon::Context::new(CancellationToken::new());
+    let store = late_watches(&format!("http://{}", servers.store_address()), &ctx).await;
+    servers.settings.push(format!("store.endpoints={store}"));
+    servers.start_server(1).unwrap();
+    servers.ready(1).await.unwrap();
+    let (late, other) = (servers.rest(1).await.unwrap(), servers.rest(0).await.unwrap());
+    (servers, late, other)
+}
+
+fn pod() -> Value {
+    json!({"metadata": {"name": "pod"}, "spec": {"containers": [{"name": "c", "image": "i"}]}})
+}
+
+fn restricted(name: &str) -> Value {
+    json!({"metadata": {"name": name, "labels": {"pod-security.kubernetes.io/enforce": "restricted"}}})
+}
+
+#[tokio::test]
+async fn what_requests_are_judged_by_counts_for_the_very_next() {
+    let (_servers, admin, _) = behind().await;
+    ask(&admin, &format!("POST {HERE}/serviceaccounts"), named("default"), 201).await;
+    let mut range = named("range");
+    range["spec"] = json!({"limits": [{"type": "Container", "default": {"cpu": "1"}}]});
+    ask(&admin, &format!("POST {HERE}/limitranges"), range, 201).await;
+    let made = ask(&admin, &format!("POST {HERE}/pods"), pod(), 201).await;
+    assert_eq!(made["spec"]["containers"][0]["resources"]["limits"]["cpu"], "1");
+
+    ask(&admin, &format!("PATCH {HERE}"), restricted("default"), 200).await;
+    ask(&admin, &format!("POST {HERE}/pods"), pod(), 403).await;
+
+    let eve = eve(&admin, json!({"resources": ["pods"], "verbs": ["list"]})).await;
+    ask(&eve, &format!("GET {HERE}/pods"), "", 200).await;
+    ask(&admin, &format!("DELETE {RBAC}/namespaces/default/rolebindings/eve"), "", 200).await;
+    ask(&eve, &format!("GET {HERE}/pods"), "", 403).await;
+}
+
+#[tokio::test]
+async fn a_namespace_that_another_server_has_just_made_counts_as_it_is() {
+    let (_servers, late, other) = behind().await;
+    let (all, new) = ("POST /api/v1/namespaces", "/api/v1/namespaces/new");
+    ask(&other, all, restricted("new"), 201).await;
+    ask(&other, &format!("POST {new}/serviceaccounts"), named("default"), 201).await;
+    let refusal = ask(&late, &format!("POST {new}/pods"), pod(), 403).await;
+    assert!(refusal.to_string().contains("violates PodSecurity"), "{refusal}");
+
+    ask(&other, &format!("DELETE {new}"), "", 200).await;
+    ask(&late, &format!("GET {new}"), "", 200).await;
+    ask(&late, &format!("POST {new}/configmaps"), named("one"), 403).await;
+    ask(&other, &format!("PUT {new}/finalize"), named("new"), 200).await;
+    ask(&other, all, named("new"), 201).await;
+    ask(&late, &format!("POST {new}/configmaps"), named("one"), 201).await;
 }
 
 fn definition(plural: &str, group: &str, properties: &Value) -> Value {

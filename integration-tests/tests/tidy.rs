@@ -15,7 +15,7 @@ const CRATES: &[(&str, f64, &[&str])] = &[
     ("daemon", 2.75, &["auth"]),
     ("client", 3.55, &["api", "wire", "daemon"]),
     ("store", 12.46, &["wire", "daemon"]),
-    ("apiserver", 17.25, &["api", "wire", "auth", "daemon"]),
+    ("apiserver", 17.3, &["api", "wire", "auth", "daemon"]),
     ("scheduler", 8.0, &["api", "client", "daemon", "wire"]),
     ("controller-manager", 12.7, &["api", "client", "daemon", "auth", "wire"]),
     ("node-agent", 19.75, &["api", "client", "daemon", "auth", "wire"]),

@@ -24,6 +24,27 @@ mod scene;
 mod service_account;
 mod webhooks;
 
+/// By what admission and authorization judge requests, as the cache has it: whole groups, and resources of others.
+const JUDGING: &[(&str, Option<&str>)] = &[
+    ("", Some("limitranges")),
+    ("", Some("namespaces")),
+    ("", Some("resourcequotas")),
+    ("", Some("serviceaccounts")),
+    ("admissionregistration.k8s.io", None),
+    ("networking.k8s.io", Some("ingressclasses")),
+    ("node.k8s.io", None),
+    ("rbac.authorization.k8s.io", None),
+    ("scheduling.k8s.io", Some("priorityclasses")),
+    ("storage.k8s.io", Some("storageclasses")),
+];
+
+/// Whether other requests are judged by the objects of a resource.
+pub(crate) fn judges_by(resource: &Resource) -> bool {
+    JUDGING.iter().any(|(group, plural)| {
+        *group == resource.group && plural.is_none_or(|plural| plural == resource.plural)
+    })
+}
+
 /// A write under review.
 pub(crate) struct Review<'a> {
     pub(crate) api: &'a Api,

@@ -55,7 +55,9 @@ pub(crate) struct Api {
     pub(crate) nodes: Nodes,
     pub(crate) clock: Clock,
     pub(crate) leases: commit::Leases,
-    pub(crate) turns: create::Turns,
+    /// Apart, since who has the turn for an object may need one for a claim too.
+    pub(crate) claim_turns: create::Turns,
+    pub(crate) object_turns: create::Turns,
     pub(crate) specs: specs::Specs,
     pub(crate) templates: templates::Templates,
     pub(crate) metrics: crate::metrics::Metrics,

@@ -3,6 +3,7 @@
 use api::error::ApiError;
 
 use super::Review;
+use crate::storage::entry::Entry;
 
 /// Namespaces that no cluster can do without.
 const IMMORTAL: [&str; 3] = ["default", "kube-system", "kube-public"];
@@ -15,11 +16,11 @@ pub(super) async fn admit(review: &mut Review<'_>) -> Result<(), ApiError> {
     let api = review.api;
     let namespaces = api.resource("", "v1", "namespaces");
     let name = &review.request.namespace;
-    let shelf = api.shelf(&namespaces);
-    let found = match shelf.get(name) {
-        Some(entry) => Some(entry),
-        // Perhaps it is newer than the cache.
-        None => api.stored(&namespaces, "", name).await?,
+    let is_leaving = |entry: &Entry| entry.tree()["status"]["phase"].text() == "Terminating";
+    let found = match api.shelf(&namespaces).get(name) {
+        Some(entry) if !is_leaving(&entry) => Some(entry),
+        // Perhaps it was made a moment ago, or made anew. The cache must have it then: other plugins look there for its rules.
+        _ => api.find(&namespaces, "", name).await?,
     };
     let Some(entry) = found else {
         return Err(ApiError::NotFound {
@@ -27,7 +28,7 @@ pub(super) async fn admit(review: &mut Review<'_>) -> Result<(), ApiError> {
             name: name.clone(),
         });
     };
-    if entry.tree()["status"]["phase"].text() == "Terminating" {
+    if is_leaving(&entry) {
         let resource = review.resource;
         let object = match api::meta::name(review.object) {
             "" => api::meta::generate_name(review.object),

@@ -100,7 +100,7 @@ impl Api {
         let (key, value) = (object.key.clone(), object.value.clone());
         let lease = if resource.storage_prefix == "events" { self.event_lease().await? } else { 0 };
         let write = Write::Put { key: key.clone(), value, lease };
-        match self.transact(key, write, expected, claims).await? {
+        match self.transact(resource, key, write, expected, claims).await? {
             Ok(revision) => Ok(Committed::Done(object.entry(revision))),
             Err(other) => Ok(other),
         }
@@ -109,12 +109,13 @@ impl Api {
     /// Removes the object of `entry` if it is still at that revision; `last` is how its end is shown.
     pub(crate) async fn remove(
         &self,
+        resource: &Resource,
         last: Ready,
         entry: &Entry,
         claims: Claims,
     ) -> Result<Committed, ApiError> {
         let write = Write::Delete { key: last.key.clone() };
-        match self.transact(last.key, write, entry.revision, claims).await? {
+        match self.transact(resource, last.key, write, entry.revision, claims).await? {
             Ok(revision) => Ok(Committed::Done(Entry::new(&last.value, revision))),
             Err(other) => Ok(other),
         }
@@ -122,6 +123,7 @@ impl Api {
 
     async fn transact(
         &self,
+        resource: &Resource,
         key: Bytes,
         write: Write,
         expected: i64,
@@ -133,7 +135,13 @@ impl Api {
         writes.extend(claims.writes);
         debug_assert!(writes.len() <= crate::storage::etcd::WRITES_MAX);
         match self.etcd.txn(&expect, writes).await.map_err(store_error)? {
-            TxnEnd::Done(revision) => Ok(Ok(revision)),
+            TxnEnd::Done(revision) => {
+                // It has to count for the writer's next request. It is written all the same if the cache is too late.
+                if crate::admission::judges_by(resource) && !self.cache.wait(revision).await {
+                    tracing::info!(revision, "the watch cache is behind the store");
+                }
+                Ok(Ok(revision))
+            }
             TxnEnd::Failed(present) => {
                 let own: Option<&Stored> = present.first().and_then(Option::as_ref);
                 if own.map_or(0, |stored| stored.revision) == expected {

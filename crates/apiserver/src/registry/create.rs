@@ -19,7 +19,7 @@ const GENERATE_TRIES: usize = 8;
 /// Times a claim (an address, a port) is tried again after somebody else took it.
 const CLAIM_TRIES: usize = 64;
 
-/// Writes that lost a race for a quota wait in line: in a crowd that tries again together, only one wins each time.
+/// Writes that lost a race for a quota or an object wait in line: in a crowd that tries again together, only one wins each time.
 #[derive(Debug, Default)]
 pub(crate) struct Turns {
     lines: [tokio::sync::Mutex<()>; 32],
@@ -27,8 +27,9 @@ pub(crate) struct Turns {
 }
 
 impl Turns {
-    async fn take(&self, namespace: &str) -> tokio::sync::MutexGuard<'_, ()> {
-        let [line, ..] = std::hash::BuildHasher::hash_one(&self.hasher, namespace).to_le_bytes();
+    /// Waits for those who were before in the line for what has this name.
+    pub(super) async fn take(&self, name: &str) -> tokio::sync::MutexGuard<'_, ()> {
+        let [line, ..] = std::hash::BuildHasher::hash_one(&self.hasher, name).to_le_bytes();
         self.lines[usize::from(line) % self.lines.len()].lock().await
     }
 }
@@ -129,7 +130,7 @@ impl Api {
                 Committed::ClaimTaken => {
                     object = blank.clone().unwrap_or_else(|| ready.object(resource));
                     if turn.is_none() {
-                        turn = Some(self.turns.take(api::meta::namespace(&object)).await);
+                        turn = Some(self.claim_turns.take(api::meta::namespace(&object)).await);
                     }
                     self.catch_up().await?;
                 }

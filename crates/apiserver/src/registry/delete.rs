@@ -98,7 +98,7 @@ impl Api {
                     let claims = hooks::on_delete(self, resource, &old);
                     drop(old);
                     let last = self.ready(resource, *object).await?;
-                    (self.remove(last, &entry, claims).await?, true)
+                    (self.remove(resource, last, &entry, claims).await?, true)
                 }
                 Step::Mark(object) => {
                     let claims = super::commit::Claims::default();

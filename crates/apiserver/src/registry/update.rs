@@ -21,6 +21,8 @@ use crate::storage::entry::Entry;
 const ANY_OBJECT: &str = "map[string]interface {}";
 /// Attempts of one update against concurrent writers.
 const TRIES_MAX: usize = 64;
+/// After so many it waits in line.
+const TRIES_OUT_OF_TURN: usize = 3;
 /// Attempts of an update that names the revision it expects: one, and one more if our own view was old.
 const PINNED_TRIES: usize = 2;
 
@@ -263,7 +265,12 @@ impl Api {
             // Perhaps it is newer than the cache.
             current = stored().await?;
         }
+        let mut _turn = None;
         for attempt in 0..TRIES_MAX {
+            if attempt == TRIES_OUT_OF_TURN {
+                _turn = Some(self.object_turns.take(&request.key()).await);
+                current = stored().await?;
+            }
             let old = match &current {
                 Some(entry) => Some(self.shown(resource, entry.clone()).await?),
                 None => None,
@@ -338,7 +345,7 @@ impl Api {
         if super::delete::released(resource, &object) {
             let claims = hooks::on_delete(self, resource, &old);
             // The answer shows the object as this write left it.
-            return self.remove(self.ready(resource, object).await?, entry, claims).await;
+            return self.remove(resource, self.ready(resource, object).await?, entry, claims).await;
         }
         quota::claim(self, resource, &object, Some(&old), &mut claims)?;
         drop(old);
