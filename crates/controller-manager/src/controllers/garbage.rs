@@ -376,7 +376,8 @@ pub async fn run(
             () = tokio::time::sleep_until(refresh) => match shared.client.resources().await {
                 Ok(kinds) => {
                     shared.kinds.set(&kinds);
-                    follow(&shared, collectable(kinds).into_keys().collect(), &mut followed, &ctx, &leading);
+                    let kinds = collectable(kinds).into_keys().collect();
+                    follow(&shared, kinds, &mut followed, &ctx, &leading);
                     shared.graph.lock().place();
                     shared.woken.notify_one();
                     let next = if std::mem::take(&mut changed) { KINDS_AGAIN } else { KINDS_EVERY };
@@ -404,7 +405,8 @@ pub async fn run(
                 if failed.is_empty() {
                     retry = Instant::now() + unsettled.delay();
                 }
-                failed.extend(leading.run_until_cancelled(collect(&shared, &followed)).await.into_iter().flatten());
+                let round = leading.run_until_cancelled(collect(&shared, &followed));
+                failed.extend(round.await.into_iter().flatten());
                 if failed.is_empty() {
                     unsettled.reset();
                 }
