@@ -94,10 +94,8 @@ async fn connect(
     ctx: &Context,
 ) -> anyhow::Result<Server> {
     ctx.health.missing("etcd");
-    let catalog = match config.metrics_api {
-        true => Catalog::builtin().with_metrics(),
-        false => Catalog::builtin(),
-    };
+    let catalog = Catalog::builtin();
+    let catalog = if config.metrics_api { catalog.with_metrics() } else { catalog };
     let etcd = storage::etcd::Etcd::new(store, ctx);
     let mut prefixes: Vec<String> =
         catalog.all().iter().filter(|r| r.stored).map(|r| r.storage_prefix.to_string()).collect();

@@ -257,19 +257,17 @@ impl Api {
         track: &Track<'_>,
         dry_run: bool,
     ) -> Result<Outcome, ApiError> {
-        let resource = &request.resource;
-        let mut current = self.shelf(resource).get(&request.key());
+        let (resource, key) = (&request.resource, request.key());
+        let mut current = self.shelf(resource).get(&key);
         let stored = || self.stored(resource, &request.namespace, &request.name);
-        let mut fresh = current.is_none();
+        let (mut fresh, mut _turn) = (current.is_none(), None);
         if fresh {
             // Perhaps it is newer than the cache.
             current = stored().await?;
         }
-        let mut _turn = None;
         for attempt in 0..TRIES_MAX {
             if attempt == TRIES_OUT_OF_TURN {
-                _turn = Some(self.object_turns.take(&request.key()).await);
-                current = stored().await?;
+                (_turn, current) = (Some(self.object_turns.take(&key).await), stored().await?);
             }
             let old = match &current {
                 Some(entry) => Some(self.shown(resource, entry.clone()).await?),
