@@ -33,6 +33,8 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(90);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Streams that one HTTP/2 connection may have open.
 const STREAMS_MAX: u32 = 10_000;
+/// Streams that a client may give up before they are taken; one that stops gives up all its watches at once.
+const GIVEN_UP_MAX: usize = 256;
 
 /// What a client may send ahead on one stream, and on all of a connection.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
@@ -198,6 +200,7 @@ where
         .http2()
         .timer(TokioTimer::new())
         .max_concurrent_streams(STREAMS_MAX)
+        .max_pending_accept_reset_streams(GIVEN_UP_MAX)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_send_buf_size(STREAM_SEND_BYTES_MAX)
