@@ -220,6 +220,23 @@ async fn what_requests_are_judged_by_counts_for_the_very_next() {
 }
 
 #[tokio::test]
+async fn a_pod_that_another_server_has_just_made_is_changed_by_the_rules_of_its_namespace() {
+    let (_servers, late, other) = behind().await;
+    let (mut pod, new) = (pod(), "/api/v1/namespaces/new");
+    pod["spec"]["containers"][0]["securityContext"] = json!({
+        "allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]},
+        "runAsNonRoot": true, "seccompProfile": {"type": "RuntimeDefault"},
+    });
+    ask(&other, "POST /api/v1/namespaces", restricted("new"), 201).await;
+    ask(&other, &format!("POST {new}/serviceaccounts"), named("default"), 201).await;
+    ask(&other, &format!("POST {new}/pods"), pod, 201).await;
+    let shell = json!({"spec": {"ephemeralContainers": [{"name": "shell", "image": "i"}]}});
+    let refusal =
+        ask(&late, &format!("PATCH {new}/pods/pod/ephemeralcontainers"), shell, 403).await;
+    assert!(refusal.to_string().contains("violates PodSecurity"), "{refusal}");
+}
+
+#[tokio::test]
 async fn a_namespace_that_another_server_has_just_made_counts_as_it_is() {
     let (_servers, late, other) = behind().await;
     let (all, new) = ("POST /api/v1/namespaces", "/api/v1/namespaces/new");

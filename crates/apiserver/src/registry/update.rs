@@ -262,8 +262,8 @@ impl Api {
         let stored = || self.stored(resource, &request.namespace, &request.name);
         let (mut fresh, mut _turn) = (current.is_none(), None);
         if fresh {
-            // Perhaps it is newer than the cache.
-            current = stored().await?;
+            // Perhaps it is newer than the cache. So may its namespace be, whose rules admission looks for there.
+            current = self.find(resource, &request.namespace, &request.name).await?;
         }
         for attempt in 0..TRIES_MAX {
             if attempt == TRIES_OUT_OF_TURN {
