@@ -49,7 +49,8 @@ const TAKEOVER_MAX: Duration = Duration::from_secs(2);
 type Case = (&'static str, fn(Mode));
 
 /// What every mode does.
-const CASES: [Case; 13] = [
+const CASES: [Case; 14] = [
+    ("a node's first Service is not served by halves", early::first_service),
     ("Services reach their pods, and refuse without", reach),
     ("traffic that is to stay on a node is that of outsiders", local::insiders),
     ("a balancer serves its source ranges only", local::source_ranges),

@@ -163,10 +163,14 @@ impl<A: Family> Ipvs<A> {
     }
 
     /// Serves what `model` asks for and nothing else. `nodes` are addresses of nodes, which are theirs alone.
+    ///
+    /// `rules` writes the packet rules, when old servers are gone and new ones not yet there: a server without its rules would
+    /// hear strangers, and its connections would break as soon as their source is replaced.
     pub(crate) async fn set(
         &mut self,
         model: &Model<A>,
         nodes: &BTreeSet<A>,
+        rules: impl Future<Output = anyhow::Result<()>>,
     ) -> anyhow::Result<()> {
         let own = routes::own_addresses()?;
         let old = match self.known.take() {
@@ -176,7 +180,11 @@ impl<A: Family> Ipvs<A> {
         let busy = kernel::busy(old.iter().filter(|(_, s)| drains(s)).map(|(server, _)| server))?;
         let mut new = table(model, &own, &self.scheduler);
         drain(&old, &mut new, &busy);
-        kernel::apply(&diff(&old, &new))?;
+        let mut kept = new.clone();
+        kept.retain(|server, _| old.contains_key(server));
+        kernel::apply(&diff(&old, &kept))?;
+        rules.await?;
+        kernel::apply(&diff(&kept, &new))?;
         self.known = Some(new);
         let addresses = model.fronts.keys().filter_map(|front| match front {
             Front::Address(address, ..) => Some(*address),

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::config::{Config, first};
 use crate::fronts::Fronts;
 use crate::ipvs::{self, Ipvs};
-use crate::model::{Cidr, Model, range};
+use crate::model::{Cidr, Front, Model, range};
 use crate::nft::{Family, Networks};
 use crate::relay::{self, Relay};
 use crate::{conntrack, nft, routes, ruleset};
@@ -113,19 +113,20 @@ impl<A: Family> Force<A> {
         };
         let ctx = self.ctx.clone();
         let write = async |old: Option<Model<A>>, new: Model<A>, balance: bool| {
-            ctx.tasks.blocking(move || self::write(old.as_ref(), &new, networks, balance)).await?
+            ctx.tasks.blocking(move || rules(old.as_ref(), &new, networks, balance)).await?
         };
+        let (mut stale, current) = (conntrack::changed(old.as_ref(), &new), new.clone());
         let left = old.as_ref().map(|old| conntrack::left(old, &new)).unwrap_or_default();
         let host_ports = new.clone().only(true);
         match &mut self.with {
             With::Nftables => write(old, new, true).await?,
             With::Ipvs(ipvs) => {
-                ipvs.set(&fronts.all().only(false), nodes).await?;
-                write(old, new, false).await?;
+                ipvs.set(&fronts.all().only(false), nodes, write(old, new, false)).await?;
             }
             With::Userspace(relay) => {
                 // Host ports, and the node's address for what pods send out of the cluster, need rules all the same.
                 let old = old.map(|old| old.only(true));
+                stale = conntrack::changed(old.as_ref(), &host_ports);
                 if let Err(error) = write(old, host_ports.clone(), false).await {
                     let error = format!("{error:#}");
                     tracing::warn!(
@@ -144,6 +145,7 @@ impl<A: Family> Force<A> {
                 relay.set(served, nodes).await?;
             }
         }
+        ctx.tasks.blocking(move || forget(&stale, &current)).await?;
         self.waiting.release(left);
         for pod in host_ports.fronts.values().flat_map(|backend| &backend.targets) {
             // IPv6 has no such switch.
@@ -209,19 +211,12 @@ fn rules<A: Family>(
     }
 }
 
-/// The same, and forgets the flows that became stale by it.
-fn write<A: Family>(
-    old: Option<&Model<A>>,
-    new: &Model<A>,
-    networks: Networks<A>,
-    balance: bool,
-) -> anyhow::Result<()> {
-    rules(old, new, networks, balance)?;
-    match conntrack::forget(&conntrack::changed(old, new), new) {
+/// Forgets the flows of these `fronts` that `model`, now in force, has made stale.
+fn forget<A: Family>(fronts: &[Front<A>], model: &Model<A>) {
+    match conntrack::forget(fronts, model) {
         Ok(0) => {}
         Ok(flows) => tracing::debug!(flows, "stale flows forgotten"),
         // The rules stand; the flows end by themselves once their clients pause.
         Err(error) => tracing::warn!(error = format!("{error:#}"), "stale flows not forgotten"),
     }
-    Ok(())
 }

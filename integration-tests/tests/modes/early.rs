@@ -1,12 +1,13 @@
 //! Clients who come at a bad moment: before their node has heard of a new Service, or of the end of a pod.
 
-use std::io::{ErrorKind, Result};
+use std::io::{ErrorKind, Read as _, Result, Write as _};
 use std::net::{Ipv4Addr, TcpStream};
+use std::sync::mpsc::{TryRecvError, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use proxy::mode::Mode;
-use proxy::model::{Masquerade, Model, Target};
+use proxy::model::{Cidr, Front, Masquerade, Model, Protocol, Target};
 
 use super::space::{Space, TIMEOUT, ask, ip};
 use super::{CLIENT, CLUSTER, NODE, Served, model, rules};
@@ -42,6 +43,41 @@ pub(super) fn new_service(mode: Mode) {
     std::thread::sleep(MOMENT);
     served.set(model(&[&target], None, Masquerade::Always));
     all_answered(asking);
+}
+
+/// While a node begins to serve its first Service, whoever gets through stays connected, and no stranger does.
+pub(super) fn first_service(mode: Mode) {
+    let (five, stranger) = (Space::new([10, 244, 0, 5].into()), Space::new(CLIENT));
+    let (target, mut served) = (five.serve(), Served::new(mode));
+    let mut limited = model(&[&target], None, Masquerade::Always);
+    let port = limited.fronts.get_mut(&Front::NodePort(Protocol::Tcp, 30080)).unwrap();
+    port.sources = vec![Cidr { base: NODE, prefix: 32 }];
+    let knock = || {
+        let (stop, stopped) = channel::<()>();
+        let knocking = std::thread::spawn(move || {
+            let goes_on = || stopped.try_recv() == Err(TryRecvError::Empty);
+            let connect = || TcpStream::connect_timeout(&(NODE, 30080).into(), MOMENT).ok();
+            let tries = std::iter::from_fn(|| goes_on().then(connect));
+            tries.flatten().take(20).collect::<Vec<_>>()
+        });
+        (stop, knocking)
+    };
+    let clients = [knock(), stranger.run(knock)];
+    served.set(limited);
+    std::thread::sleep(MOMENT);
+    let talk = |mut stream: TcpStream| {
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        stream.write_all(b"x")?;
+        stream.read_exact(&mut [0; 6])
+    };
+    let [own, strange] = clients.map(|(stop, knocking)| {
+        drop(stop);
+        knocking.join().unwrap().into_iter().map(talk).collect::<Vec<_>>()
+    });
+    assert!(own.iter().all(Result::is_ok), "{own:?}");
+    // What copies has to take a connection to see whose it is.
+    let is_closed = |talked: &Result<()>| talked.is_err() && mode == Mode::Userspace;
+    assert!(strange.iter().all(is_closed), "{strange:?}");
 }
 
 /// Nobody listens in a pod any more: clients get another one.
