@@ -253,6 +253,36 @@ async fn a_namespace_that_another_server_has_just_made_counts_as_it_is() {
     ask(&late, &format!("POST {new}/configmaps"), named("one"), 201).await;
 }
 
+#[tokio::test]
+async fn nothing_is_made_in_what_another_server_has_just_deleted() {
+    let (_servers, late, other) = behind().await;
+    let new = "/api/v1/namespaces/new";
+    ask(&late, "POST /api/v1/namespaces", named("new"), 201).await;
+    ask(&other, &format!("PATCH {new}"), restricted("new"), 200).await;
+    ask(&late, &format!("POST {new}/secrets"), named("one"), 201).await;
+    ask(&other, &format!("DELETE {new}"), "", 200).await;
+    let refusal = ask(&late, &format!("POST {new}/secrets"), named("two"), 403).await;
+    assert_eq!(refusal["details"]["causes"][0]["reason"], "NamespaceTerminating");
+
+    let toys = "/apis/example.com/v1/toys";
+    let toy = |name| {
+        let metadata = json!({"name": name, "finalizers": ["example.com/hold"]});
+        json!({"apiVersion": "example.com/v1", "kind": "Toy", "metadata": metadata})
+    };
+    let definition = definition("toys", "example.com", &json!({}));
+    ask(&other, &format!("POST {DEFINITIONS}"), definition, 201).await;
+    until(&late, toys, 200).await;
+    ask(&late, &format!("POST {toys}"), toy("one"), 201).await;
+    ask(&other, &format!("DELETE {DEFINITIONS}/toys.example.com"), "", 200).await;
+    let applying = late.with("content-type", "application/apply-patch+yaml");
+    let apply = format!("PATCH {toys}/two?fieldManager=m&dryRun=All");
+    for (who, line) in [(&late, format!("POST {toys}")), (&applying, apply)] {
+        let refusal = ask(who, &line, toy("two"), 403).await;
+        let why = "create not allowed while custom resource definition is terminating";
+        assert_eq!(refusal["message"], format!("toys.example.com \"two\" is forbidden: {why}"));
+    }
+}
+
 fn definition(plural: &str, group: &str, properties: &Value) -> Value {
     let schema = json!({"openAPIV3Schema": {"type": "object", "properties": properties}});
     json!({

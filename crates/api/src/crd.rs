@@ -44,7 +44,7 @@ pub fn resources(crd: &Value) -> Vec<Resource> {
     let row =
         |version| Resource { form: form(crd, version), ..resource(spec, names, version, storage) };
     let mut rows: Vec<Resource> = served.map(row).collect();
-    if names::is(crd, "Terminating") {
+    if crate::meta::deletion_timestamp(crd).is_some() {
         rows.iter_mut()
             .for_each(|row| row.verbs = LAST_VERBS.iter().map(|v| Str::Borrowed(v)).collect());
     }

@@ -12,8 +12,8 @@ mod certificates;
 mod chain;
 mod classes;
 mod devices;
+pub(crate) mod lifecycle;
 mod limits;
-mod namespace_lifecycle;
 pub(crate) mod node_restriction;
 mod pod_security;
 mod pods;
@@ -136,7 +136,7 @@ pub(crate) async fn sent(
 
 /// Runs the plugins that may change the object.
 async fn built_in(review: &mut Review<'_>) -> Result<(), ApiError> {
-    namespace_lifecycle::admit(review).await?;
+    lifecycle::admit(review).await?;
     node_restriction::admit(review)?;
     limits::mutate(review);
     service_account::mutate(review).await?;
@@ -161,7 +161,7 @@ async fn built_in(review: &mut Review<'_>) -> Result<(), ApiError> {
 /// The first refusal.
 pub(crate) async fn validate(review: &mut Review<'_>) -> Result<(), ApiError> {
     if review.deletes() {
-        namespace_lifecycle::admit_deletion(review)?;
+        lifecycle::admit_deletion(review)?;
         pods::keep_system_priorities(review)?;
         node_restriction::admit(review)?;
         // Whoever may change objects hears of deletions, too.

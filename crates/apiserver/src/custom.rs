@@ -75,9 +75,14 @@ pub(crate) fn start(api: &Arc<Api>, ctx: &Context) {
 /// Waits until the catalog shows all definitions that a client can have seen here: who has heard that one is established uses it
 /// at once.
 pub(crate) async fn catch_up(api: &Api) {
-    let (changed, mut defined) = (api.cache.shelf(SHELF).changed(), api.defined.subscribe());
+    reach(api, api.cache.shelf(SHELF).changed()).await;
+}
+
+/// Waits until the catalog shows the definitions as they were at `revision`, or later.
+pub(crate) async fn reach(api: &Api, revision: i64) {
+    let mut defined = api.defined.subscribe();
     // After that the catalog answers as it is.
-    let _late = tokio::time::timeout(CATCH_UP_MAX, defined.wait_for(|at| *at >= changed)).await;
+    let _late = tokio::time::timeout(CATCH_UP_MAX, defined.wait_for(|at| *at >= revision)).await;
 }
 
 /// Whether a definition waits for its objects to be gone.
@@ -105,7 +110,8 @@ fn refresh(api: &Api, known: Vec<Definition>) -> Vec<Definition> {
     definitions
 }
 
-fn resource(api: &Api) -> Arc<Resource> {
+/// The row of the definitions themselves.
+pub(crate) fn resource(api: &Api) -> Arc<Resource> {
     api.resource("apiextensions.k8s.io", "v1", "customresourcedefinitions")
 }
 

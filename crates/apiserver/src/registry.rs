@@ -201,7 +201,7 @@ impl Api {
         request: &'a Request,
     ) -> BoxFuture<'a, Result<Outcome, ApiError>> {
         let resource = &request.resource;
-        let takes = |verb| resource.has_verb(verb) || (resource.custom && verb != "create");
+        let takes = |verb| resource.has_verb(verb) || resource.custom;
         match &request.action {
             _ if !request.subresource.is_empty() => Box::pin(self.subresource(request)),
             action if !takes(action.verb()) => Box::pin(async { Err(ApiError::MethodNotAllowed) }),

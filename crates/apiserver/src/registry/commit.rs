@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use super::{Api, store_error};
 use crate::storage::entry::Entry;
-use crate::storage::etcd::{Expect, Stored, TxnEnd, Write};
+use crate::storage::etcd::{Expect, TxnEnd, Write};
 use crate::storage::keys;
 
 /// What else has to be true, and is written, in an object's transaction: claims on addresses and ports.
@@ -142,12 +142,11 @@ impl Api {
                 }
                 Ok(Ok(revision))
             }
-            TxnEnd::Failed(present) => {
-                let own: Option<&Stored> = present.first().and_then(Option::as_ref);
-                if own.map_or(0, |stored| stored.revision) == expected {
+            TxnEnd::Failed(own) => {
+                if own.as_ref().map_or(0, |stored| stored.revision) == expected {
                     return Ok(Err(Committed::ClaimTaken));
                 }
-                Ok(Err(Committed::Changed(own.map(Entry::of))))
+                Ok(Err(Committed::Changed(own.as_ref().map(Entry::of))))
             }
         }
     }

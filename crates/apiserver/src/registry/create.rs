@@ -18,6 +18,9 @@ use crate::storage::entry::Entry;
 const GENERATE_TRIES: usize = 8;
 /// Times a claim (an address, a port) is tried again after somebody else took it.
 const CLAIM_TRIES: usize = 64;
+/// Of these, how many want namespace and definition unchanged. One that is written all the time must not keep objects out:
+/// after that it is enough that it was there an instant before.
+const HOLD_TRIES: usize = 8;
 
 /// Writes that lost a race for a quota or an object wait in line: in a crowd that tries again together, only one wins each time.
 #[derive(Debug, Default)]
@@ -119,6 +122,10 @@ impl Api {
                 true => self.admit_new(request, &mut object).await?,
                 false => Claims::default(),
             };
+            let review =
+                admission::Review { api: self, request, resource, object: &mut object, old: None };
+            let holds = admission::lifecycle::admit(&review).await?;
+            claims.expect.extend(holds.into_iter().filter(|_| attempt < HOLD_TRIES));
             quota::claim(self, resource, &object, None, &mut claims)?;
             let ready = self.ready(resource, object).await?;
             match self.put(resource, &ready, 0, claims).await? {

@@ -359,7 +359,7 @@ impl Api {
     ) -> Result<Outcome, ApiError> {
         let create = crate::layers::rbac::Attributes { verb: "create", ..request.attributes() };
         self.authorizer.check(&request.user, &create)?;
-        if !request.resource.has_verb("create") {
+        if !request.resource.has_verb("create") && !request.resource.custom {
             return Err(ApiError::MethodNotAllowed);
         }
         object.remove_at(&["metadata", "resourceVersion"]);

@@ -109,8 +109,8 @@ pub(crate) struct Expect {
 pub(crate) enum TxnEnd {
     /// Written at this revision.
     Done(i64),
-    /// Some condition failed; the present values of the keys expected, in their order.
-    Failed(Vec<Option<Stored>>),
+    /// Some condition failed; the present value of the first key expected.
+    Failed(Option<Stored>),
 }
 
 /// A client of the store. Clones share the connection.
@@ -189,7 +189,7 @@ impl Etcd {
         let request = || TxnRequest {
             compare: expect.iter().map(unchanged).collect(),
             success: operations(&writes),
-            failure: expect.iter().map(|e| read(&e.key)).collect(),
+            failure: expect.iter().take(1).map(|e| read(&e.key)).collect(),
         };
         let call = async {
             // One that is alone is spared the way through the task of the batches, and that task's wake-ups.
@@ -203,13 +203,11 @@ impl Etcd {
         if answer.succeeded {
             return Ok(TxnEnd::Done(answer.header.unwrap_or_default().revision));
         }
-        let present = answer.responses.into_iter().map(|op| match op.response {
-            Some(response_op::Response::ResponseRange(range)) => {
-                range.kvs.into_iter().next().map(stored)
-            }
+        let present = answer.responses.into_iter().find_map(|op| match op.response {
+            Some(response_op::Response::ResponseRange(range)) => range.kvs.into_iter().next(),
             _ => None,
         });
-        Ok(TxnEnd::Failed(present.collect()))
+        Ok(TxnEnd::Failed(present.map(stored)))
     }
 
     /// One turn of compacting, of which each interval has one among all API servers: whoever still knows the newest
