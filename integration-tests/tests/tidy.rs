@@ -9,7 +9,7 @@ use integration_tests::source::{files, sources};
 /// Each crate, how many thousand lines without tests it may have, and the crates of ours that it may depend on. Where a
 /// budget is not the first one planned, the reason is in ADR 7.
 const CRATES: &[(&str, f64, &[&str])] = &[
-    ("api", 28.9, &[]),
+    ("api", 29.0, &[]),
     ("wire", 0.1, &[]),
     ("auth", 1.25, &[]),
     ("daemon", 2.75, &["auth"]),

@@ -49,8 +49,6 @@ pub enum NameRule {
     Subdomain,
     /// DNS label (namespaces).
     Label,
-    /// DNS label that starts with a letter (services, before 1.36 relaxed it).
-    Label1035,
     /// Anything that can stand in a path (RBAC).
     PathSegment,
     /// An IP address in canonical form.

@@ -436,13 +436,15 @@ fn type_of(v: &Value) -> &'static str {
 
 fn type_fits(s: &Value, v: &Value) -> bool {
     let want = s["type"].text();
+    let is_whole = v.as_float().is_some_and(|f| f.fract() == 0.0);
     match v {
         Value::Null if s["nullable"].as_bool() == Some(true) => true,
         _ if s["x-kubernetes-int-or-string"].as_bool() == Some(true) => {
-            matches!(v, Value::Int(_) | Value::Str(_))
+            is_whole || matches!(v, Value::Str(_))
         }
-        Value::Int(_) => matches!(want, "" | "integer" | "number"),
-        Value::Float(f) => matches!(want, "" | "number") || (want == "integer" && f.fract() == 0.0),
+        Value::Int(_) | Value::Float(_) => {
+            matches!(want, "" | "number") || (want == "integer" && is_whole)
+        }
         _ => want.is_empty() || want == type_of(v),
     }
 }
@@ -481,7 +483,9 @@ pub(crate) fn check(
         }
     }
     let known = s["enum"].items();
-    if !known.is_empty() && !known.contains(v) {
+    // 2.0 is 2.
+    let is_same = |k: &Value| k == v || matches!(v, Value::Float(f) if k.as_float() == Some(*f));
+    if !known.is_empty() && !known.iter().any(is_same) {
         let words = known.iter().map(|k| k.as_str().map_or_else(|| k.to_string(), str::to_owned));
         errs.push(path, FieldReason::NotSupported(v.clone(), words.collect()));
     }
@@ -666,6 +670,17 @@ mod tests {
         let text: Vec<String> =
             errs.iter().map(|e| format!("{}: {}", e.field, e.message())).collect();
         assert_eq!(text, ["spec.a: Invalid value: \"y\": spec.a in body should match '^x'"]);
+    }
+
+    #[test]
+    fn a_whole_number_may_be_written_with_a_point() {
+        for schema in [json!({"x-kubernetes-int-or-string": true}), json!({"enum": [2]})] {
+            for (number, fits) in [(2.0, true), (2.5, false)] {
+                let mut errs = FieldErrors::new();
+                check("", &schema, (&Value::Float(number), None), &mut errs, 0);
+                assert_eq!(errs.is_empty(), fits, "{schema}");
+            }
+        }
     }
 
     #[test]

@@ -74,7 +74,9 @@ const CHECKS: &[(Level, u32, Option<u32>, Check)] = {
         (Baseline, 0, None, host_ports),
         (Baseline, 34, None, host_probes),
         (Baseline, 0, None, privileged),
-        (Baseline, 0, None, proc_mount),
+        (Baseline, 0, Some(35), |_, spec, minor| {
+            proc_mount(spec).filter(|_| !own_users(spec, minor))
+        }),
         (Baseline, 0, None, se_linux),
         (Baseline, 0, Some(19), |meta, spec, minor| {
             if minor < 19 { seccomp_notes(meta, spec) } else { seccomp(spec, false) }
@@ -85,6 +87,7 @@ const CHECKS: &[(Level, u32, Option<u32>, Check)] = {
         (Restricted, 22, None, |_, spec, minor| {
             windows_since_25(spec, minor, || capabilities(spec, true))
         }),
+        (Restricted, 35, None, |_, spec, _| proc_mount(spec)),
         (Restricted, 0, None, volume_types),
         (Restricted, 0, None, run_as_non_root),
         (Restricted, 23, None, run_as_user),
@@ -163,9 +166,9 @@ fn windows(spec: &Value) -> bool {
     spec["os"]["name"].text() == "windows"
 }
 
-/// The pod has users of its own, so that root in it is nobody outside.
-fn own_users(spec: &Value) -> bool {
-    spec["hostUsers"].as_bool() == Some(false)
+/// The pod has users of its own, so that root in it is nobody outside. That counts since 1.35 (KEP-127).
+fn own_users(spec: &Value, minor: u32) -> bool {
+    minor >= 35 && spec["hostUsers"].as_bool() == Some(false)
 }
 
 fn security<'a>(of: &'a Value, field: &str) -> &'a Value {
@@ -322,11 +325,11 @@ fn privileged(_: &Value, spec: &Value, _: u32) -> Option<Violation> {
     )
 }
 
-fn proc_mount(_: &Value, spec: &Value, _: u32) -> Option<Violation> {
+fn proc_mount(spec: &Value) -> Option<Violation> {
     let of = |c: &'_ Value| security(c, "procMount").text().to_owned();
     let forbidden = |v: &String| !v.is_empty() && v != "Default";
     let bad = names(spec, |c| forbidden(&of(c)));
-    if bad.is_empty() || own_users(spec) {
+    if bad.is_empty() {
         return None;
     }
     let all: std::collections::BTreeSet<String> =
@@ -457,12 +460,13 @@ fn escalation(_: &Value, spec: &Value, minor: u32) -> Option<Violation> {
 }
 
 fn volume_types(_: &Value, spec: &Value, _: u32) -> Option<Violation> {
-    const GOOD: [&str; 8] = [
+    const GOOD: [&str; 9] = [
         "configMap",
         "csi",
         "downwardAPI",
         "emptyDir",
         "ephemeral",
+        "image",
         "persistentVolumeClaim",
         "projected",
         "secret",
@@ -490,9 +494,9 @@ fn volume_types(_: &Value, spec: &Value, _: u32) -> Option<Violation> {
     )
 }
 
-fn run_as_non_root(_: &Value, spec: &Value, _: u32) -> Option<Violation> {
+fn run_as_non_root(_: &Value, spec: &Value, minor: u32) -> Option<Violation> {
     const REASON: &str = "runAsNonRoot != true";
-    if own_users(spec) {
+    if own_users(spec, minor) {
         return None;
     }
     fn of(v: &Value) -> Option<bool> {
@@ -512,9 +516,9 @@ fn run_as_non_root(_: &Value, spec: &Value, _: u32) -> Option<Violation> {
     )
 }
 
-fn run_as_user(_: &Value, spec: &Value, _: u32) -> Option<Violation> {
+fn run_as_user(_: &Value, spec: &Value, minor: u32) -> Option<Violation> {
     let bad = |v: &Value| security(v, "runAsUser").as_int() == Some(0);
-    let who = setters(bad(spec), &names(spec, bad)).filter(|_| !own_users(spec))?;
+    let who = setters(bad(spec), &names(spec, bad)).filter(|_| !own_users(spec, minor))?;
     violation("runAsUser=0", format!("{who} must not set runAsUser=0"))
 }
 
@@ -530,11 +534,31 @@ mod tests {
     #[test]
     fn a_hardened_pod_breaks_nothing() {
         let spec = crate::json!({
+            "volumes": [{"name": "v", "image": {"reference": "i"}}],
             "securityContext": {"runAsNonRoot": true, "seccompProfile": {"type": "RuntimeDefault"}},
             "containers": [{"name": "c", "securityContext":
                 {"allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]}}}]
         });
         assert!(found(Level::Restricted, spec).is_empty());
+    }
+
+    #[test]
+    fn users_of_its_own_excuse_a_pod_since_1_35_but_no_open_proc_where_restricted() {
+        let spec = crate::json!({
+            "hostUsers": false,
+            "securityContext": {"runAsUser": 0, "seccompProfile": {"type": "RuntimeDefault"}},
+            "containers": [{"name": "c", "securityContext":
+                {"procMount": "Unmasked", "allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]}}}]
+        });
+        for (level, minor, wanted) in [
+            (Level::Baseline, 34, &["procMount"][..]),
+            (Level::Baseline, 35, &[]),
+            (Level::Restricted, 34, &["procMount", "runAsNonRoot != true", "runAsUser=0"]),
+            (Level::Restricted, LATEST, &["procMount"]),
+        ] {
+            let broken = violations(level, minor, &Value::Null, &spec);
+            assert_eq!(broken.iter().map(|v| v.reason).collect::<Vec<_>>(), wanted, "{minor}");
+        }
     }
 
     #[test]

@@ -132,7 +132,7 @@ pub fn prepare_for_status_update(new: &mut Value, old: &Value, resource: &Resour
         _ => &[],
     };
     for field in kept {
-        meta::set(new, field, old["metadata"][*field].clone());
+        take(meta::metadata_mut(new), &old["metadata"], field);
     }
     if resource.plural == "resourceclaims" && resource.group == "resource.k8s.io" {
         forget_given_back(new, old);
@@ -186,7 +186,8 @@ pub fn keep_metadata(new: &mut Value, old: &Value, resource: &Resource) {
     meta::set(new, "selfLink", Value::Null);
     for field in ["uid", "deletionGracePeriodSeconds", "name"] {
         if !new["metadata"].has(field) && old["metadata"].has(field) {
-            meta::set(new, field, old["metadata"][field].clone());
+            // A grace of 0 is not none.
+            new.set_at(&["metadata", field], old["metadata"][field].clone());
         }
     }
     for field in ["generation", "creationTimestamp", "deletionTimestamp"] {

@@ -33,7 +33,7 @@ pub(super) const ROWS: &[Row] = &[
         .columns("Name, Ready, Up-to-date, Available, Age, Containers*, Images*, Selector*", columns::workloads::deployment)
         .rules(rules::apps::deployment)
         .status_rules(rules::apps::replica_counts)
-        .warnings(rules::warnings::template)
+        .warnings(rules::warnings::naming_template)
         .defaults(kinds::deployment),
     Row::namespaced(("apps", "v1"), "ReplicaSet", "replicasets")
         .short(&["rs"])
@@ -45,7 +45,7 @@ pub(super) const ROWS: &[Row] = &[
         .columns("Name, Desired:integer, Current:integer, Ready:integer, Age, Containers*, Images*, Selector*", columns::workloads::replica_set)
         .rules(rules::apps::replica_set)
         .status_rules(rules::apps::replica_counts)
-        .warnings(rules::warnings::template)
+        .warnings(rules::warnings::naming_template)
         .defaults(kinds::replica_set),
     Row::namespaced(("apps", "v1"), "StatefulSet", "statefulsets")
         .short(&["sts"])

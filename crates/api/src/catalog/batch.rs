@@ -26,7 +26,7 @@ pub(super) const ROWS: &[Row] = &[
         .columns("Name, Status, Completions, Duration, Age, Containers*, Images*, Selector*", columns::workloads::job)
         .rules(rules::jobs::job)
         .status_rules(rules::job_status::job_status)
-        .warnings(rules::warnings::template)
+        .warnings(rules::warnings::naming_template)
         .on_create(strategy::job_create)
         .defaults(kinds::job),
 ];

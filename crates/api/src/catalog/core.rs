@@ -113,7 +113,7 @@ pub(super) const ROWS: &[Row] = &[
         .generation(Generation::Spec)
         .columns("Name, Desired:integer, Current:integer, Ready:integer, Age, Containers*, Images*, Selector*", columns::workloads::replication_controller)
         .rules(rules::apps::replication_controller)
-        .warnings(rules::warnings::template)
+        .warnings(rules::warnings::naming_template)
         .status_rules(rules::apps::replica_counts)
         .defaults(kinds::replication_controller),
     Row::namespaced(("", "v1"), "ResourceQuota", "resourcequotas")
@@ -128,6 +128,7 @@ pub(super) const ROWS: &[Row] = &[
         .selectable(&[("type", "")])
         .columns("Name, Type, Data, Age", columns::core::secret)
         .rules(rules::core::secret)
+        .warnings(rules::warnings::secret)
         .defaults(kinds::secret),
     Row::namespaced(("", "v1"), "ServiceAccount", "serviceaccounts")
         .short(&["sa"])
@@ -138,6 +139,7 @@ pub(super) const ROWS: &[Row] = &[
         .on_update(strategy::account_update),
     Row::namespaced(("", "v1"), "Service", "services")
         .short(&["svc"])
+        .names(NameRule::Label)
         .categories(&["all"])
         .sub(&[("proxy", "ServiceProxyOptions", &["create", "delete", "get", "patch", "update"]), ("status", "Service", RW)])
         .status()

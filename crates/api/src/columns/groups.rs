@@ -378,7 +378,7 @@ pub fn runtime_class(v: &Value, now: Timestamp) -> Vec<Value> {
 pub fn endpoint_slice(v: &Value, now: Timestamp) -> Vec<Value> {
     const SHOWN_MAX: usize = 3;
     let shorten = |list: Vec<String>, none: &str| match list.len() {
-        0 => none.to_owned(),
+        _ if list.join(",").is_empty() => none.to_owned(),
         n if n > SHOWN_MAX => {
             format!("{} + {} more...", list[..SHOWN_MAX].join(","), n - SHOWN_MAX)
         }
@@ -386,7 +386,7 @@ pub fn endpoint_slice(v: &Value, now: Timestamp) -> Vec<Value> {
     };
     let ports = v["ports"].items().iter().map(|p| match p["port"].as_int() {
         Some(n) => n.to_string(),
-        None => "*".to_owned(),
+        None => p["name"].as_str().unwrap_or("*").to_owned(),
     });
     let addresses = v["endpoints"].items().iter().flat_map(|e| e["addresses"].items());
     let addresses = addresses.map(|a| a.text().to_owned()).collect();
@@ -421,18 +421,9 @@ pub fn resource_claim(v: &Value, now: Timestamp) -> Vec<Value> {
 /// ResourceSlice.
 pub fn resource_slice(v: &Value, now: Timestamp) -> Vec<Value> {
     let spec = &v["spec"];
-    let node = if spec.has("nodeName") {
-        or(&spec["nodeName"], "<unset>")
-    } else if spec.has("nodeSelector") {
-        "<selector>".into()
-    } else if spec["allNodes"].as_bool() == Some(true) {
-        "<all>".into()
-    } else {
-        "<unset>".into()
-    };
     vec![
         name(v),
-        node,
+        spec["nodeName"].text().into(),
         spec["driver"].text().into(),
         spec["pool"]["name"].text().into(),
         age(v, now),

@@ -137,15 +137,17 @@ pub fn job(v: &mut Value) {
     s.default_to("manualSelector", false);
     let replacement = if s.has("podFailurePolicy") { "Failed" } else { "TerminatingOrFailed" };
     s.default_to("podReplacementPolicy", replacement);
-    if let Some(rules) = s.at_mut(&["podFailurePolicy", "rules"]) {
-        for rule in rules.items_mut() {
-            if let Some(list) = rule.get_mut("onPodConditions") {
-                list.items_mut().iter_mut().for_each(|p| text(p, "status", "True"));
-            }
-        }
-    }
+    failure_policy(s);
     labels_from_template(v, &["spec", "template"]);
     template_at(v, &["spec", "template"]);
+}
+
+/// Of all defaults of a job's spec, the one that a template of jobs gets too.
+fn failure_policy(job: &mut Value) {
+    for rule in job.at_mut(&["podFailurePolicy", "rules"]).into_iter().flat_map(Value::items_mut) {
+        let patterns = rule.get_mut("onPodConditions").into_iter().flat_map(Value::items_mut);
+        patterns.for_each(|pattern| text(pattern, "status", "True"));
+    }
 }
 
 /// CronJob.
@@ -155,6 +157,7 @@ pub fn cron_job(v: &mut Value) {
     s.default_to("suspend", false);
     s.default_to("successfulJobsHistoryLimit", 3_i64);
     s.default_to("failedJobsHistoryLimit", 1_i64);
+    s.at_mut(&["jobTemplate", "spec"]).into_iter().for_each(failure_policy);
     template_at(v, &["spec", "jobTemplate", "spec", "template"]);
 }
 

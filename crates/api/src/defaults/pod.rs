@@ -17,6 +17,9 @@ pub fn pod(v: &mut Value) {
         }
         requests_from_limits(spec, true);
         spec.default_to("enableServiceLinks", true);
+        if spec["terminationGracePeriodSeconds"].as_int().is_some_and(|s| s < 0) {
+            spec.set("terminationGracePeriodSeconds", 1_i64);
+        }
         if spec["hostNetwork"].as_bool() == Some(true) {
             host_ports(spec);
         }

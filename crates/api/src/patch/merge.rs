@@ -4,10 +4,15 @@ use std::convert::Infallible;
 
 use crate::object::Value;
 
-/// Merges `patch` into `target`: `null` removes, objects merge, all else replaces.
+/// Merges `patch` into `target`: `null` removes, objects merge, all else replaces. Unlike the RFC and like Kubernetes, objects
+/// in lists lose their members that are `null`, too.
 pub fn apply(target: &mut Value, patch: Value) {
     let Value::Object(patch) = patch else {
         *target = patch;
+        for item in target.items_mut() {
+            let given = std::mem::take(item);
+            apply(item, given);
+        }
         return;
     };
     let Ok(()) = target.make_object().merge(patch.into_iter(), |_, old, value| {
@@ -38,6 +43,7 @@ mod tests {
             ),
             (json!({}), json!({"a": {"bb": {"ccc": null}}}), json!({"a": {"bb": {}}})),
             (json!(["a"]), json!(["c"]), json!(["c"])),
+            (json!([]), json!([null, {"a": [{"b": null}]}]), json!([null, {"a": [{}]}])),
         ] {
             let mut got = target;
             apply(&mut got, patch);

@@ -278,7 +278,7 @@ fn binding(spec: &Value, errs: &mut FieldErrors) {
         } else if named.is_empty() && !selects {
             errs.required(at, "one of name or selector must be specified");
         }
-        let (at, known) = (format_args!("{at}.parameterNotFoundAction"), ["Allow", "Deny"]);
+        let (at, known) = (format_args!("{at}.parameterNotFoundAction"), ["Deny", "Allow"]);
         one_of(at, &of["parameterNotFoundAction"], &known, errs);
     }
     match_resources(format_args!("spec.matchResources"), &spec["matchResources"], errs);

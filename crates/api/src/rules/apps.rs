@@ -190,7 +190,7 @@ pub fn daemon_set(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
         _ => errs.not_supported(
             "spec.updateStrategy",
             internal(strategy),
-            &["OnDelete", "RollingUpdate"],
+            &["RollingUpdate", "OnDelete"],
         ),
     }
     non_negative(format_args!("spec.revisionHistoryLimit"), &spec["revisionHistoryLimit"], errs);
@@ -240,6 +240,11 @@ pub fn stateful_set(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
         let text = "must be 'OrderedReady' or 'Parallel'";
         errs.invalid("spec.podManagementPolicy", policy, text);
     }
+    // Its pods' host names are made of it. What is no name at all has been said.
+    let own = crate::meta::name(new);
+    if old.is_none() && name::dns_subdomain(own).is_empty() {
+        reasons(format_args!("metadata.name"), own, name::dns_label(own), errs);
+    }
     let service = spec["serviceName"].text();
     if old.is_none() && !service.is_empty() {
         reasons(format_args!("spec.serviceName"), service, name::dns_label(service), errs);
@@ -283,7 +288,9 @@ fn with_claims(spec: &Value) -> Value {
     let Some(pod) = spec.at_mut(&["template", "spec"]) else { return spec };
     pod.remove("hostname");
     pod.remove("subdomain");
-    let names: Vec<&str> = claims.items().iter().map(crate::meta::name).collect();
+    let mut names: Vec<&str> = claims.items().iter().map(crate::meta::name).collect();
+    let mut seen = std::collections::BTreeSet::new();
+    names.retain(|name| seen.insert(*name));
     let claimed =
         |name: &&str| crate::json!({"name": *name, "persistentVolumeClaim": {"claimName": *name}});
     let mut volumes: Vec<Value> = names.iter().map(claimed).collect();

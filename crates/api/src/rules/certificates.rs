@@ -151,7 +151,7 @@ fn conditions(new: &Value, errs: &mut FieldErrors) {
         }
         let known: &[&str] = match kind {
             "Approved" | "Denied" | "Failed" => &["True"],
-            _ => &["True", "False", "Unknown"],
+            _ => &["False", "True", "Unknown"],
         };
         let field = format_args!("{at}.status");
         if status.text().is_empty() {

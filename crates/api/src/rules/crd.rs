@@ -107,7 +107,8 @@ pub fn definition_status(new: &Value, _: Option<&Value>, errs: &mut FieldErrors)
 fn names(at: At<'_>, names: &Value, errs: &mut FieldErrors) {
     let label = |field: &str, text: &str, errs: &mut FieldErrors| {
         let found = name::dns_label_1035(text);
-        if !text.is_empty() && !found.is_empty() {
+        // That a single name is missing is said elsewhere.
+        if (!text.is_empty() || field.ends_with(']')) && !found.is_empty() {
             errs.invalid(format!("{at}.{field}"), text, found.join(","));
         }
     };

@@ -17,7 +17,7 @@ pub fn event(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
         }
         return;
     }
-    strict_event(new, errs);
+    strict_event(new, "reportingComponent", errs);
 }
 
 /// An Event in its newer form: more is asked of it, under the names of the older form.
@@ -39,12 +39,17 @@ pub fn new_event(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
         errs.invalid("involvedObject.namespace", of, "does not match event.namespace");
     }
     if timed {
-        strict_event(&new, errs);
+        strict_event(&new, "reportingController", errs);
     } else if old.is_none() {
         errs.required("eventTime", "");
     }
     if old.is_none() {
         event_type(&new, errs);
+        for key in ["firstTimestamp", "lastTimestamp", "count", "source"] {
+            if !new[key].is_empty() {
+                errs.invalid(key, "", "needs to be unset");
+            }
+        }
     }
     let Some(old) = old.map(core) else { return };
     // Upstream compares the reason twice.
@@ -78,13 +83,13 @@ fn event_type(new: &Value, errs: &mut FieldErrors) {
     }
 }
 
-fn strict_event(new: &Value, errs: &mut FieldErrors) {
+/// `by` is what the form in which it came calls its reporter.
+fn strict_event(new: &Value, by: &str, errs: &mut FieldErrors) {
     let controller = new["reportingComponent"].text();
     if controller.is_empty() {
-        errs.required("reportingController", "");
-    } else {
-        reasons(format_args!("reportingController"), controller, name::qualified(controller), errs);
+        errs.required(by, "");
     }
+    reasons(format_args!("{by}"), controller, name::qualified(controller), errs);
     for (field, key, max) in [
         ("reportingInstance", "reportingInstance", 128),
         ("action", "action", 128),

@@ -164,6 +164,9 @@ fn endpoint(at: At<'_>, e: &Value, kind: &str, errs: &mut FieldErrors) {
                 if ip.is_ipv4() != (kind == "IPv4") {
                     errs.invalid(field, a.clone(), format!("must be an {kind} address"));
                 }
+                if ip.is_ipv6() {
+                    address::canonical(at, a.text(), ip.to_string(), errs);
+                }
                 address::of_endpoint(at, ip, errs);
             }
             "FQDN" => domain(at, a.text(), errs),

@@ -88,7 +88,8 @@ fn changed_spec(spec: &Value, old: &Value, errs: &mut FieldErrors) {
         if !still {
             return template;
         }
-        template.remove("metadata");
+        template.remove_at(&["metadata", "labels"]);
+        template.remove_at(&["metadata", "annotations"]);
         for path in [
             &["nodeSelector"][..],
             &["tolerations"],

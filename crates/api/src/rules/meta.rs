@@ -51,7 +51,6 @@ fn name_reasons(resource: &Resource, text: &str) -> Vec<String> {
     match resource.name_rule {
         NameRule::Subdomain => name::dns_subdomain(text),
         NameRule::Label => name::dns_label(text),
-        NameRule::Label1035 => name::dns_label_1035(text),
         NameRule::PathSegment => name::path_segment(text),
         NameRule::Ip | NameRule::Free => Vec::new(),
     }
@@ -160,10 +159,10 @@ pub(super) fn conditions(at: At<'_>, list: &Value, errs: &mut FieldErrors) {
         let generation = &condition["observedGeneration"];
         super::non_negative(format_args!("{at}.observedGeneration"), generation, errs);
         if condition["lastTransitionTime"].text().is_empty() {
-            errs.required(format_args!("{at}.lastTransitionTime"), "must be set");
+            errs.required(format_args!("{at}.lastTransitionTime"), "");
         }
         match condition["reason"].text() {
-            "" => errs.required(format_args!("{at}.reason"), "must be set"),
+            "" => errs.required(format_args!("{at}.reason"), ""),
             text => {
                 reasons(format_args!("{at}.reason"), text, name::condition_reason(text), errs);
             }

@@ -8,7 +8,7 @@ use super::container::{Seen, containers, ephemeral_containers, host_port_conflic
 use super::scheduling::{affinity, spread, tolerations};
 use super::security::{host_users, operating_system, pod_security};
 use super::volumes::volumes;
-use super::{At, address, labels, non_negative, one_of, reasons, texts};
+use super::{At, address, labels, one_of, reasons, texts};
 use crate::error::FieldErrors;
 use crate::meta;
 use crate::name;
@@ -34,7 +34,8 @@ pub fn qos_class(spec: &Value) -> &'static str {
         for key in ["cpu", "memory"] {
             let (request, limit) = (set(r, "requests", key), set(r, "limits", key));
             any |= request.is_some() || limit.is_some();
-            let same = request.is_none() || request == limit;
+            // A request of nothing is not one that follows the limit.
+            let same = !r["requests"].has(key) || request == limit;
             guaranteed &= limit.is_some() && same;
         }
     }
@@ -75,8 +76,6 @@ pub(super) fn whole(new: &Value, errs: &mut FieldErrors) {
 fn beside(new: &Value, errs: &mut FieldErrors) {
     let s = &new["spec"];
     annotations(format_args!("metadata.annotations"), new, s, errs);
-    let grace = &s["terminationGracePeriodSeconds"];
-    non_negative(format_args!("spec.terminationGracePeriodSeconds"), grace, errs);
     if !s["serviceAccountName"].text().is_empty() {
         return;
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::pod::annotation_changes;
-use super::{IMMUTABLE, by_name, reasons, texts};
+use super::{At, IMMUTABLE, among, by_name, reasons, texts};
 use crate::error::FieldErrors;
 use crate::name;
 use crate::object::Value;
@@ -42,10 +42,36 @@ pub fn pod_status(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
     }
     for list in ["containerStatuses", "initContainerStatuses", "ephemeralContainerStatuses"] {
         ended(list, new, old, errs);
+        for (i, container) in n[list].items().iter().enumerate() {
+            reported(format_args!("status.{list}[{i}]"), container, errs);
+        }
     }
     claims(new, errs);
     addresses("pod", n, errs);
     addresses("host", n, errs);
+}
+
+/// What a node tells of a container's user and devices.
+fn reported(at: At<'_>, container: &Value, errs: &mut FieldErrors) {
+    let user = &container["user"]["linux"];
+    let mut id = |field: At<'_>, v: &Value| {
+        // Larger ones are let in: an image may have them, and its pod would have no status at all.
+        if v.as_int().is_some_and(|n| n < 0) {
+            let text = format!("must be between 0 and {}, inclusive", i32::MAX);
+            errs.invalid(format!("{at}.user.linux.{field}"), v.clone(), text);
+        }
+    };
+    id(format_args!("uid"), &user["uid"]);
+    id(format_args!("gid"), &user["gid"]);
+    for (i, group) in user["supplementalGroups"].items().iter().enumerate() {
+        id(format_args!("supplementalGroups[{i}]"), group);
+    }
+    for (i, resource) in container["allocatedResourcesStatus"].items().iter().enumerate() {
+        for (j, device) in resource["resources"].items().iter().enumerate() {
+            let at = format_args!("{at}.allocatedResourcesStatus[{i}].resources[{j}].health");
+            among(at, &device["health"], &["Healthy", "Unhealthy", "Unknown"], errs);
+        }
+    }
 }
 
 /// A container that has ended and is not started again stays ended.

@@ -7,6 +7,9 @@ use crate::error::FieldErrors;
 use crate::name;
 use crate::object::Value;
 
+/// The name of an AppArmor profile is no longer than a path.
+const PROFILE_BYTES_MAX: usize = 4095;
+
 /// What pods, and containers, for Windows cannot have of `securityContext`; and pods beside it.
 const NOT_ON_WINDOWS: [&[&str]; 3] = [
     &["hostPID", "hostIPC", "hostUsers", "shareProcessNamespace"],
@@ -301,6 +304,8 @@ fn profile(at: At<'_>, key: &str, shown: &str, profile: &Value, errs: &mut Field
         errs.required(at, format!("must be set when {shown} type is Localhost"));
     } else if shown == "seccomp" {
         super::volumes::descending_path(at, file.text(), errs);
+    } else if file.text().len() > PROFILE_BYTES_MAX {
+        errs.too_long(at, PROFILE_BYTES_MAX);
     }
 }
 

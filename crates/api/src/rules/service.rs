@@ -16,7 +16,6 @@ const KUBELET_PORT: i64 = 10_250;
 pub fn service(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
     let spec = &new["spec"];
     let kind = spec["type"].text();
-    reasons(format_args!("metadata.name"), meta::name(new), name_reasons(meta::name(new)), errs);
     let headless = spec["clusterIP"].text() == "None";
     let ports = spec["ports"].items();
     if ports.is_empty() && !headless && kind != "ExternalName" {
@@ -137,11 +136,6 @@ pub fn balancer_status(new: &Value, _: Option<&Value>, errs: &mut FieldErrors) {
             }
         }
     }
-}
-
-/// Labels of 63 characters at most; a leading digit is allowed.
-fn name_reasons(n: &str) -> Vec<String> {
-    if name::dns_subdomain(n).is_empty() { name::dns_label(n) } else { Vec::new() }
 }
 
 fn external_name(spec: &Value, errs: &mut FieldErrors) {

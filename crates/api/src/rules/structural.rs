@@ -314,7 +314,7 @@ fn plain(at: At<'_>, s: &Value, place: &Place, errs: &mut FieldErrors) {
     if let Some(why) = place.no_default.as_ref().filter(|_| s.has("default")) {
         errs.forbidden(format!("{at}.default"), format!("must not be set {why}"));
     }
-    for key in UNSUPPORTED.iter().filter(|key| says(&s[**key])) {
+    for key in UNSUPPORTED.iter().filter(|key| s.has(key)) {
         errs.forbidden(format!("{at}.{key}"), format!("{key} is not supported"));
     }
     let rest = &s["additionalProperties"];

@@ -52,6 +52,10 @@ pub(super) fn volumes<'v>(
     for (i, volume) in v.items().iter().enumerate() {
         let (at, n, before) = (format_args!("{path}[{i}]"), volume["name"].text(), errs.len());
         sources(at, volume, false, errs);
+        // A template may leave it to whoever makes its pods.
+        if volume.has("image") && !pod.is_empty() && volume["image"]["reference"].is_empty() {
+            errs.required(format!("{at}.image.reference"), "");
+        }
         if volume.has("ephemeral") && !pod.is_empty() && !n.is_empty() {
             let claim = claim(volume);
             for reason in name::dns_subdomain(&claim) {
@@ -164,7 +168,12 @@ fn source(at: At<'_>, of: &Source, v: &Value, persistent: bool, errs: &mut Field
         "azureFile" if persistent && s.get("secretNamespace").is_some_and(|n| n.is_empty()) => {
             errs.required(format!("{at}.secretNamespace"), "");
         }
+        "image" => {
+            let policies = ["Always", "IfNotPresent", "Never"];
+            one_of_if_set(format_args!("{at}.pullPolicy"), &s["pullPolicy"], &policies, errs);
+        }
         "storageos" => {
+            secret_ref(format_args!("{at}.secretRef"), &s["secretRef"], persistent, errs);
             for field in ["volumeName", "volumeNamespace"] {
                 let text = s[field].text();
                 if !text.is_empty() {

@@ -9,8 +9,10 @@ use crate::quantity::Quantity;
 
 /// Pod. Those that change one are mostly no people.
 pub fn pod(new: &Value, old: Option<&Value>, out: &mut Vec<String>) {
+    host_name("the Pod's hostname", new, old, out);
     // A spec that is text was let in before without a word.
-    let of_old_times = |(key, _): (&str, _)| key.contains(".alpha.kubernetes.io/");
+    let of_old_times =
+        |(key, _): (&str, _)| key.contains(".alpha.kubernetes.io/") || key.contains(".apparmor.");
     let may_warn = new["spec"].as_unread().is_none()
         || new["metadata"]["annotations"].members().any(of_old_times);
     if old.is_none() && may_warn {
@@ -22,6 +24,40 @@ pub fn pod(new: &Value, old: Option<&Value>, out: &mut Vec<String>) {
 pub fn template(new: &Value, old: Option<&Value>, out: &mut Vec<String>) {
     if old.is_none_or(|old| meta::generation(old) != meta::generation(new)) {
         pod_like(format_args!("spec.template."), &new["spec"]["template"], out);
+    }
+}
+
+/// The same for one whose pods are named after it.
+pub fn naming_template(new: &Value, old: Option<&Value>, out: &mut Vec<String>) {
+    host_name(NAMES_OF_PODS, new, old, out);
+    template(new, old, out);
+}
+
+const NAMES_OF_PODS: &str = "Pod names and hostnames";
+
+fn host_name(used_in: &str, new: &Value, old: Option<&Value>, out: &mut Vec<String>) {
+    let wrong = crate::name::dns_label(meta::name(new));
+    if old.is_none() && !wrong.is_empty() {
+        out.push(format!(
+            "metadata.name: this is used in {used_in}, which can result in surprising behavior; a DNS label is \
+             recommended: [{}]",
+            wrong.join(" ")
+        ));
+    }
+}
+
+/// Secret. Whether certificate and key belong together is not looked at.
+pub fn secret(new: &Value, _: Option<&Value>, out: &mut Vec<String>) {
+    use base64::Engine as _;
+    let lacks_pem = |key: &str| {
+        let bytes = base64::engine::general_purpose::STANDARD.decode(new["data"][key].text());
+        bytes.is_ok_and(|bytes| !String::from_utf8_lossy(&bytes).contains("-----BEGIN "))
+    };
+    let mut parts = [("tls.crt", "certificate"), ("tls.key", "key")].into_iter();
+    if new["type"].text() == "kubernetes.io/tls"
+        && let Some((_, what)) = parts.find(|(key, _)| lacks_pem(key))
+    {
+        out.push(format!("tls: failed to find any PEM data in {what} input"));
     }
 }
 
@@ -69,6 +105,7 @@ fn claim_spec(path: At<'_>, spec: &Value, out: &mut Vec<String>) {
 
 /// CronJob.
 pub fn cron_job(new: &Value, old: Option<&Value>, out: &mut Vec<String>) {
+    host_name(NAMES_OF_PODS, new, old, out);
     if old.is_none_or(|old| meta::generation(old) != meta::generation(new)) {
         let template = &new["spec"]["jobTemplate"]["spec"]["template"];
         pod_like(format_args!("spec.jobTemplate.spec.template."), template, out);
@@ -164,8 +201,13 @@ pub fn volume(new: &Value, _: Option<&Value>, out: &mut Vec<String>) {
     }
     let terms = &spec["nodeAffinity"]["required"]["nodeSelectorTerms"];
     node_terms(format_args!("spec.nodeAffinity.required.nodeSelectorTerms"), terms, out);
-    for (key, text) in OLD_VOLUMES.iter().filter(|(key, _)| spec.has(key)) {
-        out.push(format!("spec.{key}: {text}"));
+    old_volumes(format_args!("spec"), spec, out);
+}
+
+fn old_volumes(at: At<'_>, volume: &Value, out: &mut Vec<String>) {
+    for (key, text) in OLD_VOLUMES.iter().filter(|(key, _)| volume.has(key)) {
+        let shown = if *key == "storageos" { "storageOS" } else { key };
+        out.push(format!("{at}.{shown}: {text}"));
     }
 }
 
@@ -260,8 +302,8 @@ pub fn node(new: &Value, _: Option<&Value>, out: &mut Vec<String>) {
 }
 
 /// EndpointSlice.
-pub fn endpoint_slice(new: &Value, _: Option<&Value>, out: &mut Vec<String>) {
-    if new["addressType"].text() == "FQDN" {
+pub fn endpoint_slice(new: &Value, old: Option<&Value>, out: &mut Vec<String>) {
+    if old.is_none() && new["addressType"].text() == "FQDN" {
         out.push("spec.addressType: FQDN endpoints are deprecated".to_owned());
     }
 }
@@ -371,14 +413,13 @@ fn profiles(path: At<'_>, holder: &Value, out: &mut Vec<String>) {
     if !spec["securityContext"].has("seccompProfile") {
         warn("seccomp.security.alpha.kubernetes.io/pod".to_owned(), seccomp);
     }
-    let template = !path.to_string().is_empty();
     each_container(format_args!(""), spec, &mut |_, c| {
         let (name, security) = (c["name"].text(), &c["securityContext"]);
         if !security.has("seccompProfile") {
             warn(format!("container.seccomp.security.alpha.kubernetes.io/{name}"), seccomp);
         }
         let whole = &spec["securityContext"];
-        if template && !security.has("appArmorProfile") && !whole.has("appArmorProfile") {
+        if !security.has("appArmorProfile") && !whole.has("appArmorProfile") {
             let text = "deprecated since v1.30; use the \"appArmorProfile\" field instead";
             warn(format!("container.apparmor.security.beta.kubernetes.io/{name}"), text);
         }
@@ -399,10 +440,7 @@ fn address(at: At<'_>, text: &str, out: &mut Vec<String>) {
 fn pod_volumes(at: At<'_>, spec: &Value, out: &mut Vec<String>) {
     for (i, volume) in spec["volumes"].items().iter().enumerate() {
         let at = format_args!("{at}.volumes[{i}]");
-        for (key, text) in OLD_VOLUMES.iter().filter(|(key, _)| volume.has(key)) {
-            let shown = if *key == "storageos" { "storageOS" } else { key };
-            out.push(format!("{at}.{shown}: {text}"));
-        }
+        old_volumes(at, volume, out);
         let claim = &volume["ephemeral"]["volumeClaimTemplate"]["spec"];
         claim_spec(format_args!("{at}.ephemeral.volumeClaimTemplate.spec"), claim, out);
     }
@@ -518,7 +556,7 @@ mod tests {
 
     #[test]
     fn pods_are_warned_of_what_is_old_or_twice() {
-        let new = crate::json!({"spec": {
+        let new = crate::json!({"metadata": {"name": "a.b"}, "spec": {
             "nodeSelector": {"beta.kubernetes.io/os": "linux"},
             "hostAliases": [{"ip": "1.1.1.1"}, {"ip": "1.1.1.1"}],
             "volumes": [{"name": "g", "gitRepo": {}}],
@@ -532,6 +570,7 @@ mod tests {
         let mut out = Vec::new();
         pod(&new, None, &mut out);
         let wanted = [
+            "metadata.name: this is used in the Pod's hostname, which can result in surprising behavior; a DNS label is recommended: [must not contain dots]",
             "spec.nodeSelector[beta.kubernetes.io/os]: deprecated since v1.14; use \"kubernetes.io/os\" instead",
             "spec.volumes[0].gitRepo: deprecated in v1.11, and disabled by default in v1.33+",
             "spec.hostAliases[1].ip: duplicate ip \"1.1.1.1\"",
@@ -540,5 +579,17 @@ mod tests {
             "spec.containers[1].ports[0]: duplicate port definition with spec.containers[0].ports[0]",
         ];
         assert_eq!(out, wanted);
+    }
+
+    #[test]
+    fn a_certificate_or_key_that_is_no_pem_is_told_of() {
+        const PEM: &str = "LS0tLS1CRUdJTiBY";
+        for (cert, key, lacking) in [("YQ==", "", "certificate"), (PEM, "", "key"), (PEM, PEM, "")]
+        {
+            let (data, mut out) = (crate::json!({"tls.crt": cert, "tls.key": key}), Vec::new());
+            secret(&crate::json!({"type": "kubernetes.io/tls", "data": data}), None, &mut out);
+            let wanted = format!("tls: failed to find any PEM data in {lacking} input");
+            assert_eq!(out.pop(), Some(wanted).filter(|_| !lacking.is_empty()));
+        }
     }
 }

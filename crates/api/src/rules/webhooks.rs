@@ -187,7 +187,7 @@ fn port_of(at: At<'_>, service: &Value, errs: &mut FieldErrors) {
 fn service_of(at: At<'_>, s: &Value, errs: &mut FieldErrors) {
     for key in ["name", "namespace"] {
         if s[key].text().is_empty() {
-            errs.required(format!("{at}.{key}"), format!("service {key} is required"));
+            errs.required(format!("{at}.{key}"), "");
         }
     }
     port_of(at, s, errs);

@@ -71,7 +71,7 @@ pub(super) fn validate(review: &Review<'_>) -> Result<(), ApiError> {
         return Ok(());
     }
     for range in ranges(review) {
-        let errors: Vec<String> = if pod {
+        let mut errors: Vec<String> = if pod {
             limits(&range)
                 .iter()
                 .flat_map(|limit| pod_errors(limit, &review.object["spec"]))
@@ -81,6 +81,8 @@ pub(super) fn validate(review: &Review<'_>) -> Result<(), ApiError> {
                 limits(&range).iter().filter(|l| l["type"].text() == "PersistentVolumeClaim");
             of_claims.flat_map(|limit| claim_errors(limit, &review.object["spec"])).collect()
         };
+        let mut said = std::collections::BTreeSet::new();
+        errors.retain(|error| said.insert(error.clone()));
         match errors.as_slice() {
             [] => {}
             [one] => return Err(review.forbidden(one.clone())),

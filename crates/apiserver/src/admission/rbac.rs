@@ -2,6 +2,8 @@
 //!
 //! Specified by <https://kubernetes.io/docs/reference/access-authn-authz/rbac/#privilege-escalation-prevention-and-bootstrapping>.
 
+use std::collections::BTreeMap;
+
 use api::error::ApiError;
 use api::object::Value;
 
@@ -11,7 +13,9 @@ use crate::layers::rbac::{Attributes, Rule};
 const GROUP: &str = "rbac.authorization.k8s.io";
 /// Permissions that are checked one by one: a rule names the product of its lists.
 const PERMISSIONS_MAX: usize = 100_000;
-const VERBS_MAX: usize = 16;
+/// Of those that lack, how many an answer names, and how much of each word.
+const SHOWN_MAX: usize = 1000;
+const SHOWN_CHARS_MAX: usize = 256;
 
 /// Checks a role's rules, or those that a binding hands out.
 pub(super) fn validate(review: &mut Review<'_>) -> Result<(), ApiError> {
@@ -83,16 +87,7 @@ fn covered(review: &Review<'_>, rules: &[Rule]) -> Result<(), ApiError> {
     }
     let missing: Vec<String> = review.api.authorizer.with_policy(|policy| {
         let held: Vec<&Rule> = policy.rules(user, &review.request.namespace).collect();
-        let lacking = |rule: &Rule| {
-            let lacks = |verb: &&String| {
-                !Rule { verbs: vec![(*verb).clone()], ..rule.clone() }.covered_by(&held)
-            };
-            // Each verb is looked at with a copy of the rule.
-            let verbs =
-                rule.verbs.iter().filter(|verb| rule.verbs.len() > VERBS_MAX || lacks(verb));
-            show(&Rule { verbs: verbs.cloned().collect(), ..rule.clone() })
-        };
-        rules.iter().filter(|rule| !rule.covered_by(&held)).map(lacking).collect()
+        show(rules.iter().flat_map(|rule| rule.lacking(&held)).take(SHOWN_MAX))
     });
     if missing.is_empty() {
         return Ok(());
@@ -106,19 +101,22 @@ fn covered(review: &Review<'_>, rules: &[Rule]) -> Result<(), ApiError> {
     )))
 }
 
-/// A rule as upstream's message shows it.
-fn show(rule: &Rule) -> String {
-    let mut parts = Vec::new();
-    let lists = [
-        ("APIGroups", &rule.groups),
-        ("Resources", &rule.resources),
-        ("ResourceNames", &rule.names),
-        ("NonResourceURLs", &rule.paths),
-        ("Verbs", &rule.verbs),
-    ];
-    for (name, list) in lists.into_iter().filter(|(_, list)| !list.is_empty()) {
-        let items: Vec<String> = list.iter().map(|item| format!("{item:?}")).collect();
-        parts.push(format!("{name}:[{}]", items.join(" ")));
+/// Permissions as upstream's message shows them: a line for each thing, with its verbs.
+fn show<'a>(permissions: impl Iterator<Item = Attributes<'a>>) -> Vec<String> {
+    let quoted = |text: &str| format!("{:?}", format!("{text:.SHOWN_CHARS_MAX$}"));
+    let mut verbs: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for Attributes { verb, group, resource, subresource, name, path, .. } in permissions {
+        let slash = if subresource.is_empty() { "" } else { "/" };
+        let (group, whole) = (quoted(group), quoted(&format!("{resource}{slash}{subresource}")));
+        let of = match (resource, name) {
+            ("", _) => format!("NonResourceURLs:[{}]", quoted(path)),
+            (_, "") => format!("APIGroups:[{group}], Resources:[{whole}]"),
+            _ => format!(
+                "APIGroups:[{group}], Resources:[{whole}], ResourceNames:[{}]",
+                quoted(name)
+            ),
+        };
+        verbs.entry(of).or_default().push(quoted(verb));
     }
-    format!("{{{}}}", parts.join(", "))
+    verbs.iter().map(|(of, verbs)| format!("{{{of}, Verbs:[{}]}}", verbs.join(" "))).collect()
 }

@@ -64,23 +64,11 @@ impl Rule {
             && (self.names.is_empty() || self.names.iter().any(|n| n == ask.name))
     }
 
-    /// Whether one of `rules` together grant all that this rule does.
-    pub(crate) fn covered_by(&self, rules: &[&Rule]) -> bool {
-        self.pieces().all(|piece| {
-            rules.iter().any(|rule| {
-                has(&rule.verbs, piece.verb)
-                    && if piece.resource.is_empty() {
-                        rule.paths.iter().any(|p| p == piece.path || path_covers(p, piece.path))
-                    } else {
-                        has(&rule.groups, piece.group)
-                            && rule
-                                .resources
-                                .iter()
-                                .any(|r| resource_covers(r, piece.resource, piece.subresource))
-                            && (rule.names.is_empty() || rule.names.iter().any(|n| n == piece.name))
-                    }
-            })
-        })
+    /// The permissions of this rule that none of `held` grants.
+    pub(crate) fn lacking<'a>(&'a self, held: &'a [&Rule]) -> impl Iterator<Item = Attributes<'a>> {
+        // The empty name stands for all of them here, and in a rule that lists it only for itself.
+        let is_wide = |rule: &Rule| rule.names.is_empty() || !self.names.is_empty();
+        self.pieces().filter(move |piece| !held.iter().any(|r| is_wide(r) && r.allows(piece)))
     }
 
     /// How many single permissions the rule names at most.
@@ -136,7 +124,7 @@ fn resource_covers(rule: &str, resource: &str, subresource: &str) -> bool {
     if rule == "*" || (subresource.is_empty() && rule == resource) {
         return true;
     }
-    match rule.split_once('/') {
+    match rule.split_once('/').filter(|_| !subresource.is_empty()) {
         None => false,
         Some(("*", sub)) => sub == subresource,
         Some((name, sub)) => name == resource && sub == subresource,
@@ -325,7 +313,11 @@ mod tests {
     fn a_rule_is_covered_only_if_each_permission_is() {
         let wanted = rule(&["get", "list"], &[""], &["pods"]);
         let (get, list) = (rule(&["get"], &[""], &["*"]), rule(&["list"], &["*"], &["pods"]));
-        assert!(wanted.covered_by(&[&get, &list]));
-        assert!(!wanted.covered_by(&[&get]));
+        assert_eq!(wanted.lacking(&[&get, &list]).count(), 0);
+        assert_eq!(wanted.lacking(&[&get]).count(), 1);
+        let nameless = Rule { names: vec![String::new()], ..wanted.clone() };
+        assert_eq!(wanted.lacking(&[&nameless]).count(), 2);
+        assert_eq!(nameless.lacking(&[&nameless]).count(), 0);
+        assert_eq!(wanted.lacking(&[&rule(&["*"], &["*"], &["*/", "pods/"])]).count(), 2);
     }
 }

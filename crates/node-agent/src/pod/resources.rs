@@ -112,7 +112,8 @@ pub fn qos(spec: &PodSpec) -> Qos {
     for (requests, limits) in of_pod(spec).map_or_else(|| each.collect(), |own| vec![own]) {
         for name in ["cpu", "memory"] {
             let limit = quantity(limits, name);
-            let request = quantity(requests, name).or(limit);
+            let is_said = requests.is_some_and(|list| list.contains_key(name));
+            let request = if is_said { quantity(requests, name) } else { limit };
             any |= limit.is_some() || request.is_some();
             let equal = match (request, limit) {
                 (Some(r), Some(l)) => r.milli_value() == l.milli_value(),
@@ -385,6 +386,7 @@ mod tests {
         assert_eq!(qos(&spec(&both, &both)), Qos::Guaranteed);
         assert_eq!(qos(&spec(&[], &both)), Qos::Guaranteed);
         assert_eq!(qos(&spec(&both, &[])), Qos::Burstable);
+        assert_eq!(qos(&spec(&[("cpu", "0")], &both)), Qos::Burstable);
         assert_eq!(qos(&spec(&[("cpu", "100m")], &[])), Qos::Burstable);
     }
 
