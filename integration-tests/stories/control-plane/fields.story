@@ -73,3 +73,6 @@ POST roles {$a, rules: [{apiGroups: ["*"], resources: [roles], verbs: [create]},
 POST rolebindings {$a, roleRef: {kind: Role, name: a}, subjects: [{kind: User, name: eve}]}
 soon as eve POST roles {metadata: {name: b}, rules: [{$verbs, resources: [pods, secrets]}]}
   -> 403 {message: ['~{APIGroups:[""], Resources:["secrets"], Verbs:["get" "list"]}', "!~pods", "..."]}
+
+## Blanks around an amount are no part of it
+POST limitranges {$a, spec: {limits: [{type: Pod, max: {memory: " 1Gi "}}]}} -> 201 {spec: {limits: [{max: {memory: 1Gi}}]}}

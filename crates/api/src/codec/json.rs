@@ -633,7 +633,7 @@ fn quantity_text(s: &str) -> Parse<Value> {
     if quantity::is_short(s) {
         return Ok(Value::from(s));
     }
-    match Quantity::parse(s) {
+    match Quantity::parse(s.trim_matches(' ')) {
         Ok(q) => Ok(Value::from(q.to_string())),
         Err(_) => Err(Box::new(DecodeError::Type(quantity::PARSE_ERROR.to_owned()))),
     }
