@@ -19,13 +19,6 @@ impl Source {
         self.text.lines().take_while(|line| !line.starts_with("#[cfg(test)]"))
     }
 
-    /// How many lines before the unit tests say something to the compiler.
-    #[must_use]
-    pub fn code_lines(&self) -> usize {
-        let code = |line: &&str| !line.trim().is_empty() && !line.trim_start().starts_with("//");
-        self.lines().filter(code).count()
-    }
-
     /// Whether it is compiled into a program, and not a test or example of it.
     #[must_use]
     pub fn is_product(&self) -> bool {

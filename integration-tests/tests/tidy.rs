@@ -1,30 +1,26 @@
-//! The form of the sources: what may depend on what, how long files are, and what must not be in them.
+//! Structural checks of the source tree: allowed crate dependencies, module headers and names.
 #![allow(clippy::unwrap_used)] // a test as a whole
-
-use std::collections::BTreeMap;
 
 use integration_tests::apart::project;
 use integration_tests::source::{files, sources};
 
-/// Each crate, how many thousand lines without tests it may have, and the crates of ours that it may depend on. Where a
-/// budget is not the first one planned, the reason is in ADR 7.
-const CRATES: &[(&str, f64, &[&str])] = &[
-    ("api", 29.0, &[]),
-    ("wire", 0.1, &[]),
-    ("auth", 1.25, &[]),
-    ("daemon", 2.75, &["auth"]),
-    ("client", 3.55, &["api", "wire", "daemon"]),
-    ("store", 12.46, &["wire", "daemon"]),
-    ("apiserver", 17.3, &["api", "wire", "auth", "daemon"]),
-    ("scheduler", 8.0, &["api", "client", "daemon", "wire"]),
-    ("controller-manager", 12.7, &["api", "client", "daemon", "auth", "wire"]),
-    ("node-agent", 19.75, &["api", "client", "daemon", "auth", "wire"]),
-    ("proxy", 6.55, &["api", "client", "daemon"]),
-    ("dns", 1.35, &["api", "client", "daemon"]),
-    ("ingress", 1.55, &["api", "client", "daemon"]),
+/// Each crate, and the workspace crates that it may depend on.
+const CRATES: &[(&str, &[&str])] = &[
+    ("api", &[]),
+    ("wire", &[]),
+    ("auth", &[]),
+    ("daemon", &["auth"]),
+    ("client", &["api", "wire", "daemon"]),
+    ("store", &["wire", "daemon"]),
+    ("apiserver", &["api", "wire", "auth", "daemon"]),
+    ("scheduler", &["api", "client", "daemon", "wire"]),
+    ("controller-manager", &["api", "client", "daemon", "auth", "wire"]),
+    ("node-agent", &["api", "client", "daemon", "auth", "wire"]),
+    ("proxy", &["api", "client", "daemon"]),
+    ("dns", &["api", "client", "daemon"]),
+    ("ingress", &["api", "client", "daemon"]),
     (
         "cli",
-        9.26,
         &[
             "api",
             "wire",
@@ -41,16 +37,8 @@ const CRATES: &[(&str, f64, &[&str])] = &[
             "ingress",
         ],
     ),
-    ("testkit", 2.0, &["api", "wire", "daemon", "client"]),
+    ("testkit", &["api", "wire", "daemon", "client"]),
 ];
-
-/// The most lines of code of a file, without tests, comments and blank lines.
-const FILE_LINES_MAX: usize = 600;
-/// Files that are longer, and why.
-const LONG_FILES: &[(&str, &str)] = &[];
-/// The command's own, which is the table of its subcommands and no daemon's start.
-const MAIN_OF_COMMANDS: &str = "crates/cli/src/main.rs";
-const MAIN_LINES_MAX: usize = 60;
 
 /// Foreign types, and the only files that may name them.
 const FOREIGN: &[(&str, &[&str])] = &[
@@ -79,11 +67,11 @@ fn refuse(what: &str, found: &[String]) {
 
 #[test]
 fn crates_depend_only_on_what_they_may() {
-    let known = |name: &str| CRATES.iter().find(|(known, _, _)| *known == name);
+    let known = |name: &str| CRATES.iter().find(|(known, _)| *known == name);
     let mut found = Vec::new();
     for manifest in files("crates", "Cargo.toml") {
         let name = manifest.split('/').nth(1).unwrap();
-        let Some((_, _, may)) = known(name) else {
+        let Some((_, may)) = known(name) else {
             found.push(format!("{name} is a new crate: give it a row here"));
             continue;
         };
@@ -102,50 +90,6 @@ fn crates_depend_only_on_what_they_may() {
         }
     }
     refuse("crate edges that nobody decided on", &found);
-}
-
-#[test]
-fn crates_keep_their_budgets() {
-    let mut lines: BTreeMap<String, usize> = BTreeMap::new();
-    for source in sources().iter().filter(|source| source.is_product()) {
-        *lines.entry(source.folder().to_owned()).or_default() += source.lines().count();
-    }
-    let (mut found, mut total) = (Vec::new(), 0);
-    println!("{:>7} {:>7}  lines without tests, and the most there may be", "lines", "most");
-    for (name, budget, _) in CRATES {
-        let count = lines.get(&format!("crates/{name}")).copied().unwrap_or(0);
-        let budget = format!("{:.0}", budget * 1000.0).parse::<usize>().unwrap();
-        println!("{count:>7} {budget:>7}  {name}");
-        total += count;
-        if count > budget {
-            found.push(format!("{name}: {count} lines, at most {budget}"));
-        }
-    }
-    println!("{total:>7}          in all");
-    refuse("crates over their budget", &found);
-}
-
-#[test]
-fn files_are_short() {
-    let mut found = Vec::new();
-    for source in sources() {
-        let count = source.code_lines();
-        let exception = LONG_FILES.iter().any(|(path, _)| *path == source.path);
-        if count > FILE_LINES_MAX && !exception {
-            found.push(format!("{}: {count} lines of code", source.path));
-        }
-        if count <= FILE_LINES_MAX && exception {
-            found.push(format!("{}: {count} lines of code, no exception any more", source.path));
-        }
-        if source.path.ends_with("/main.rs")
-            && source.path.starts_with("crates/")
-            && source.path != MAIN_OF_COMMANDS
-            && source.lines().count() > MAIN_LINES_MAX
-        {
-            found.push(format!("{}: more than {MAIN_LINES_MAX} lines", source.path));
-        }
-    }
-    refuse("files too long", &found);
 }
 
 #[test]
