@@ -17,6 +17,7 @@ mod install;
 mod kills;
 mod kubectl;
 mod lab_compose;
+mod large_objects;
 mod machines;
 mod modes;
 mod order;
@@ -66,6 +67,7 @@ fn main() -> ExitCode {
         kills::trials(),
         kubectl::trials(),
         lab_compose::trials(),
+        large_objects::trials(),
         machines::trials(),
         modes::trials(),
         order::trials(),

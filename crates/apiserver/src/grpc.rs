@@ -21,7 +21,7 @@ use crate::request::{
     Action, Body, DeleteOptions, FieldValidation, Format, ListOptions, Outcome, PatchType, Request,
     WatchOptions, WriteOptions,
 };
-use crate::storage::entry::metadata_brace;
+use crate::storage::entry::{Entry, metadata_brace};
 
 /// A watch that was quiet for so long is told how far it is, so that it can go on from there.
 const BOOKMARK_AFTER: std::time::Duration = std::time::Duration::from_secs(60);
@@ -37,6 +37,9 @@ const FIELDS_MAX: usize = 100;
 const FIELD_DEPTH_MAX: usize = 32;
 /// Objects of one list chunk.
 const CHUNK_ITEMS: usize = 500;
+/// A list chunk ends with the object that brings it to this size. With the largest object it stays
+/// below 4 MiB, the default message limit of gRPC clients.
+const CHUNK_BYTES: usize = 1 << 20;
 
 /// The object service.
 #[derive(Debug, Clone)]
@@ -65,16 +68,43 @@ fn status(error: &ApiError) -> Status {
         504 => Code::DeadlineExceeded,
         _ => Code::Internal,
     };
-    let (mut message, mut body) = (error.message(), error.to_status());
-    if body.to_bytes().len() > STATUS_BYTES_MAX {
-        message = message.chars().take(SHORT_CHARACTERS).chain(" …".chars()).collect();
-        body.set("message", message.as_str());
-        body.remove_at(&["details", "causes"]);
-    }
-    let mut status = Status::new(code, message);
+    let body = bounded_status(error);
+    let mut status = Status::new(code, body.str_at(&["message"]).unwrap_or_default());
     let value = tonic::metadata::MetadataValue::from_bytes(&body.to_bytes());
     status.metadata_mut().insert_bin("ironclad-status-bin", value);
     status
+}
+
+/// The Kubernetes `Status` of an error, shortened if it exceeds [`STATUS_BYTES_MAX`].
+fn bounded_status(error: &ApiError) -> Value {
+    let mut body = error.to_status();
+    if body.to_bytes().len() > STATUS_BYTES_MAX {
+        let message: String =
+            error.message().chars().take(SHORT_CHARACTERS).chain(" …".chars()).collect();
+        body.set("message", message.as_str());
+        body.remove_at(&["details", "causes"]);
+    }
+    body
+}
+
+/// Takes the objects of the next list chunk from `entries`.
+fn next_chunk(
+    entries: &mut impl Iterator<Item = Arc<Entry>>,
+    projection: &Projection,
+) -> Result<Vec<pb::Object>, ApiError> {
+    let mut chunk = Vec::new();
+    let mut bytes = 0;
+
+    while chunk.len() < CHUNK_ITEMS
+        && bytes < CHUNK_BYTES
+        && let Some(entry) = entries.next()
+    {
+        let object = projection.object(entry.bytes.clone(), Vec::new())?;
+        bytes += prost::Message::encoded_len(&object);
+        chunk.push(object);
+    }
+
+    Ok(chunk)
 }
 
 fn user<T>(call: &Call<T>) -> Result<Arc<User>, Status> {
@@ -305,7 +335,7 @@ impl Service {
                 Ok(Outcome::Object { object, .. }) => made(&object.json),
                 Ok(_) => pb::ItemReply::default(),
                 Err(error) => {
-                    let status = error.to_status().to_bytes().into();
+                    let status = bounded_status(&error).to_bytes().into();
                     pb::ItemReply { status, ..pb::ItemReply::default() }
                 }
             })
@@ -352,11 +382,7 @@ impl Objects for Service {
         let (revision, mut items) = (list.revision, list.items.into_iter());
         let mut token = Some(list.continue_token);
         let chunks = std::iter::from_fn(move || {
-            let chunk: Result<Vec<_>, _> = items
-                .by_ref()
-                .take(CHUNK_ITEMS)
-                .map(|entry| projection.object(entry.bytes.clone(), Vec::new()))
-                .collect();
+            let chunk = next_chunk(&mut items, &projection);
             // The last chunk carries the token, and is sent even when it is empty.
             let last = items.len() == 0;
             let token = if last { Some(token.take()?) } else { None };

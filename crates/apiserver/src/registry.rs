@@ -82,8 +82,8 @@ pub(crate) fn store_error(error: StoreError) -> ApiError {
                 .into(),
         ),
         StoreError::Future => ApiError::Internal("revision in the future".into()),
-        StoreError::Unavailable(detail) => {
-            tracing::warn!(%detail, "store did not answer");
+        StoreError::Timeout | StoreError::Unavailable(_) => {
+            tracing::warn!(%error, "store did not answer");
             ApiError::Unavailable("the store is not available at the moment; try again".into())
         }
     }

@@ -9,4 +9,5 @@ pub(crate) mod entry;
 pub(crate) mod etcd;
 pub(crate) mod feed;
 pub(crate) mod keys;
+pub(crate) mod pager;
 pub(crate) mod sleepers;

@@ -12,6 +12,7 @@
 //! and either runs controllers on it or waits for [`Cache::changes`] and looks again.
 
 pub mod act;
+mod batch;
 pub mod cache;
 pub mod controller;
 pub mod events;

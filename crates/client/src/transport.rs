@@ -24,6 +24,7 @@ use serde::de::DeserializeOwned;
 use wire::apiserver as pb;
 use wire::apiserver::objects_client::ObjectsClient;
 
+use crate::batch::send_in_chunks;
 pub use crate::object::Object;
 
 /// The metadata key under which a gRPC error carries the Kubernetes Status as JSON.
@@ -467,8 +468,9 @@ impl Client {
         &self,
         items: Vec<pb::CreateRequest>,
     ) -> Result<Vec<Result<pb::ItemReply>>> {
-        let reply = call!(self, create_many, timed(pb::CreateManyRequest { items }))?;
-        Ok(reply.items.into_iter().map(item).collect())
+        let send =
+            |items| async { call!(self, create_many, timed(pb::CreateManyRequest { items })) };
+        send_in_chunks(items, |item| item.json.len(), send).await
     }
 
     /// Posts `body` to a subresource of `name`, such as `token` of a service account.
@@ -588,9 +590,9 @@ impl Client {
     /// # Errors
     /// When the call as a whole fails.
     pub async fn bind(&self, items: Vec<pb::Binding>) -> Result<Vec<Result<i64>>> {
-        let request = pb::BindRequest { items };
-        let reply = call!(self, bind, timed(request))?;
-        Ok(reply.items.into_iter().map(|reply| Ok(item(reply)?.revision)).collect())
+        let send = |items| async { call!(self, bind, timed(pb::BindRequest { items })) };
+        let replies = send_in_chunks(items, |_| 0, send).await?;
+        Ok(replies.into_iter().map(|reply| Ok(reply?.revision)).collect())
     }
 
     /// Merge-patches the status of many objects; one result per item, in order: the revision it
@@ -599,9 +601,10 @@ impl Client {
     /// # Errors
     /// When the call as a whole fails.
     pub async fn update_status(&self, items: Vec<pb::StatusPatch>) -> Result<Vec<Result<i64>>> {
-        let request = pb::UpdateStatusRequest { items };
-        let reply = call!(self, update_status, timed(request))?;
-        Ok(reply.items.into_iter().map(|reply| Ok(item(reply)?.revision)).collect())
+        let send =
+            |items| async { call!(self, update_status, timed(pb::UpdateStatusRequest { items })) };
+        let replies = send_in_chunks(items, |item| item.merge_patch.len(), send).await?;
+        Ok(replies.into_iter().map(|reply| Ok(reply?.revision)).collect())
     }
 
     /// The kinds the server serves.
@@ -664,7 +667,7 @@ fn json(value: &impl Serialize) -> Result<Bytes> {
     serde_json::to_vec(value).map(Bytes::from).map_err(|e| Error::Codec(e.to_string()))
 }
 
-fn item(reply: pb::ItemReply) -> Result<pb::ItemReply> {
+pub(crate) fn item(reply: pb::ItemReply) -> Result<pb::ItemReply> {
     if reply.status.is_empty() {
         return Ok(reply);
     }

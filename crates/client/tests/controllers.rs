@@ -184,3 +184,23 @@ async fn one_leads_and_hands_over() {
     assert_ne!(second, Some(first));
     contexts.iter().for_each(|(_, ctx)| ctx.shutdown.cancel());
 }
+
+#[tokio::test]
+async fn status_batch_larger_than_one_grpc_message_is_split() -> anyhow::Result<()> {
+    let api = FakeApi::new();
+    let client = Client::new(api.channel(), "test");
+    let status = json!({"status": {"message": "x".repeat(500_000)}});
+
+    let mut patches = Vec::new();
+    for number in 0..10 {
+        let key = Key::new("default", format!("pod-{number}"));
+        api.put("", "pods", json!({"metadata": {"namespace": key.namespace, "name": key.name}}));
+        let kind = client::Kind::of::<Pod>();
+        patches.push(client::transport::status_patch(&kind, &key, "", "", &status));
+    }
+
+    let results = client.update_status(patches).await?;
+    assert_eq!(results.len(), 10);
+    assert!(results.iter().all(Result::is_ok), "{results:?}");
+    Ok(())
+}

@@ -17,6 +17,7 @@ use crate::storage::cache::Found;
 use crate::storage::entry::Entry;
 use crate::storage::etcd::StoreError;
 use crate::storage::keys;
+use crate::storage::pager::Pager;
 
 /// Which objects a reader wants to see.
 #[derive(Debug)]
@@ -285,7 +286,7 @@ impl Api {
             self.reach_revision(revision).await?;
             if !after.is_empty() || shelf.changed() > revision {
                 // A revision expires when the store forgets it, whatever the cache still knows.
-                self.past(resource, &request.namespace, &after, revision, 1).await?;
+                self.past(resource, &request.namespace, &after, revision, 1, None).await?;
             }
         }
         // Who takes any version gets all at once, as informers expect.
@@ -305,9 +306,17 @@ impl Api {
         let (found, changed, unread) = match cached {
             Some(cached) => cached,
             None => {
-                let most = i64::try_from(most).unwrap_or(0);
-                let (found, unread) =
-                    self.past(resource, &request.namespace, &after, revision, most).await?;
+                // Filter while reading, so that one page does not load the whole resource. Custom
+                // resources that need conversion can only be filtered afterwards.
+                let early_filter = resource.form.is_none().then_some(&filter);
+                let most = if limit > 0 && early_filter.is_some() {
+                    limit.saturating_add(1)
+                } else {
+                    most
+                };
+                let (found, unread) = self
+                    .past(resource, &request.namespace, &after, revision, most, early_filter)
+                    .await?;
                 (found, revision, unread)
             }
         };
@@ -322,20 +331,21 @@ impl Api {
         Ok(Page { remaining: page.remaining.map(|read| read + unread), ..page })
     }
 
-    /// At `most` so many objects (0: all) behind `after` as they were at `revision`, from the store; and how many more there were.
+    /// Reads at `most` so many objects that follow `after` and pass `filter` from the store, as they
+    /// were at `revision`. Also returns the number of keys that were not read.
     async fn past(
         &self,
         resource: &Resource,
         namespace: &str,
         after: &str,
         revision: i64,
-        most: i64,
+        most: usize,
+        filter: Option<&Filter>,
     ) -> Result<(Found, i64), ApiError> {
         let root = keys::prefix(resource, "");
         let prefix = keys::prefix(resource, namespace);
         let start = if after.is_empty() { prefix.clone() } else { format!("{root}{after}\0") };
-        let page = self.etcd.page(start.into(), keys::end_of(&prefix), most, revision).await;
-        let page = page.map_err(|error| match error {
+        let list_error = |error| match error {
             // The rest can still be had as it is now.
             StoreError::Compacted if !after.is_empty() => {
                 let rest = Continue { revision: NOW, after: after.to_owned() };
@@ -345,12 +355,24 @@ impl Api {
                 ApiError::Expired("The resourceVersion for the provided list is too old.".into())
             }
             error => store_error(error),
-        })?;
+        };
         let key = |bytes: &Bytes| {
             let text = String::from_utf8_lossy(bytes);
             compact_str::CompactString::from(text.strip_prefix(&root).unwrap_or_default())
         };
-        Ok((page.items.iter().map(|item| (key(&item.key), Entry::of(item))).collect(), page.more))
+
+        let filter = filter.filter(|filter| !filter.is_empty());
+        let mut pager = Pager::new(&self.etcd, start.into(), keys::end_of(&prefix), revision);
+        let mut found = Found::new();
+        while found.len() < most {
+            let keys_max = if filter.is_some() { usize::MAX } else { most - found.len() };
+            let Some(page) = pager.next(keys_max).await.map_err(list_error)? else { break };
+
+            let entries = page.iter().map(|item| (key(&item.key), Entry::of(item)));
+            found.extend(entries.filter(|(_, entry)| filter.is_none_or(|f| f.passes(entry))));
+        }
+
+        Ok((found, pager.remaining()))
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use daemon::{Channel, Context};
 use tokio_util::task::TaskTracker;
-use tonic::{Response, Status};
+use tonic::{Code, IntoRequest, Request, Response, Status};
 use wire::etcdserverpb::kv_client::KvClient;
 use wire::etcdserverpb::lease_client::LeaseClient;
 use wire::etcdserverpb::watch_client::WatchClient;
@@ -15,11 +15,14 @@ use wire::etcdserverpb::{
 };
 
 use super::batch::Batches;
+use super::pager::PAGE_BYTES;
 
 /// How long the store may take to answer before the client hears of it.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Answers may hold a page of large objects.
 pub(super) const MESSAGE_BYTES_MAX: usize = 256 << 20;
+/// Request metadata that asks our store to end a range after this many bytes. etcd ignores it.
+const RANGE_BYTES_HEADER: &str = "ironclad-range-bytes";
 /// The key on which API servers agree who compacts, upstream's.
 const COMPACTED: &[u8] = b"compact_rev_key";
 /// Half of the operations that etcd allows: a transaction and one within it share them.
@@ -64,7 +67,10 @@ pub(crate) enum StoreError {
     /// There is no room for anything new.
     #[error("etcdserver: mvcc: database space exceeded")]
     Full,
-    /// No answer in time, or no store.
+    /// The store did not respond in time.
+    #[error("store: request timed out")]
+    Timeout,
+    /// Any other failure, such as an unreachable store.
     #[error("store: {0}")]
     Unavailable(String),
 }
@@ -76,11 +82,13 @@ impl From<Status> for StoreError {
             Self::Compacted
         } else if message.contains("is a future revision") {
             Self::Future
-        } else if message.contains("too large") {
+        } else if message.contains("too large") || message.contains("larger than max") {
             // By the store itself, or by its transport before that.
             Self::TooLarge
         } else if message.contains("space exceeded") {
             Self::Full
+        } else if status.code() == Code::DeadlineExceeded {
+            Self::Timeout
         } else {
             Self::Unavailable(format!("{:?}: {message}", status.code()))
         }
@@ -141,7 +149,10 @@ impl Etcd {
         self.watch.clone()
     }
 
-    async fn range(&self, request: RangeRequest) -> Result<RangeResponse, StoreError> {
+    async fn range(
+        &self,
+        request: impl IntoRequest<RangeRequest>,
+    ) -> Result<RangeResponse, StoreError> {
         let mut kv = self.kv.clone();
         Ok(Box::pin(within(kv.range(request))).await?)
     }
@@ -161,8 +172,10 @@ impl Etcd {
         Ok(self.range(request).await?.header.unwrap_or_default().revision)
     }
 
-    /// At most `limit` (0: all) keys from `start` to `end` (exclusive) at `revision` (0: newest).
-    pub(crate) async fn page(
+    /// At most `limit` keys from `start` to `end` (exclusive) at `revision` (0: newest).
+    ///
+    /// The page may be shorter although more keys follow. Read ranges through [`super::pager::Pager`].
+    pub(super) async fn page(
         &self,
         start: Bytes,
         end: Bytes,
@@ -171,12 +184,16 @@ impl Etcd {
     ) -> Result<Page, StoreError> {
         let request =
             RangeRequest { key: start, range_end: end, limit, revision, ..RangeRequest::default() };
+        let mut request = Request::new(request);
+        request.metadata_mut().insert(RANGE_BYTES_HEADER, PAGE_BYTES.into());
+
         let answer = self.range(request).await?;
+        let returned = i64::try_from(answer.kvs.len()).unwrap_or(i64::MAX);
         let at = if revision > 0 { revision } else { answer.header.unwrap_or_default().revision };
         Ok(Page {
             revision: at,
             items: answer.kvs.into_iter().map(stored).collect(),
-            more: if answer.more { (answer.count - limit).max(1) } else { 0 },
+            more: if answer.more { (answer.count - returned).max(1) } else { 0 },
         })
     }
 

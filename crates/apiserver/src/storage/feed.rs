@@ -14,15 +14,15 @@ use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
 use wire::etcdserverpb::watch_request::RequestUnion;
 use wire::etcdserverpb::{WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse};
+use wire::mvccpb::Event;
 use wire::mvccpb::event::EventType;
 
 use super::cache::{Cache, Raw};
 use super::entry::Entry;
 use super::etcd::{Etcd, StoreError};
 use super::keys;
+use super::pager::Pager;
 
-/// Objects read from the store at once when the cache is filled.
-const LOAD_PAGE_ITEMS: i64 = 1000;
 const RETRY_FIRST: Duration = Duration::from_millis(50);
 const RETRY_MOST: Duration = Duration::from_secs(2);
 /// How long the store may take for a progress notice.
@@ -92,6 +92,7 @@ impl Feed {
         }
         // Those who wait for the progress notice that was asked for last, and how long it may take.
         let (mut waiting, mut notice_due) = (Vec::new(), None);
+        let mut fragments = Fragments::default();
         loop {
             let message = tokio::select! {
                 () = self.cache.lagging.notified(), if notice_due.is_none() => None,
@@ -99,7 +100,7 @@ impl Feed {
                 Some(()) = OptionFuture::from(notice_due.map(sleep_until)) => {
                     anyhow::bail!("no progress notice in time")
                 }
-                message = events.next() => Some(message.context("stream closed")??),
+                message = events.next() => Some(message.context("stream closed")?),
             };
             let Some(message) = message else {
                 // Whoever comes in the meantime shares the question.
@@ -113,6 +114,15 @@ impl Feed {
                 notice_due = vouches.then(|| Instant::now() + NOTICE_MAX);
                 continue;
             };
+
+            let message = message.inspect_err(|status| {
+                // Resuming at the same revision would yield the same oversized response forever.
+                if matches!(StoreError::from(status.clone()), StoreError::TooLarge) {
+                    self.resume = None;
+                }
+            })?;
+            let Some(message) = fragments.complete_revisions(message) else { continue };
+
             let is_notice = message.events.is_empty() && !message.created;
             let reached = self.take(message)?;
             if is_notice && notice_due.take().is_some() {
@@ -149,6 +159,33 @@ impl Feed {
     }
 }
 
+/// Reassembles fragmented watch responses, so that the cache never sees part of a revision.
+#[derive(Default)]
+struct Fragments {
+    /// Events of a revision that may continue in the next fragment.
+    pending: Vec<Event>,
+}
+
+impl Fragments {
+    /// Returns `message` with the events of complete revisions only, or `None` if it has none yet.
+    fn complete_revisions(&mut self, mut message: WatchResponse) -> Option<WatchResponse> {
+        if !self.pending.is_empty() {
+            self.pending.append(&mut message.events);
+            message.events = std::mem::take(&mut self.pending);
+        }
+        if !message.fragment {
+            return Some(message);
+        }
+
+        let revision = |event: &Event| event.kv.as_ref().map(|kv| kv.mod_revision);
+        let last = revision(message.events.last()?);
+        let complete = message.events.partition_point(|event| revision(event) < last);
+        self.pending = message.events.split_off(complete);
+
+        (complete > 0).then_some(message)
+    }
+}
+
 /// The revision up to which a response of the watch shows that nothing is still to come.
 ///
 /// With events it is that of the last one: the store may be further. A progress notice vouches for its header.
@@ -167,6 +204,8 @@ fn create(start_revision: i64) -> WatchRequest {
         key: Bytes::from_static(keys::ROOT.as_bytes()),
         range_end: keys::end_of(keys::ROOT),
         start_revision,
+        // Otherwise etcd sends a lagging watcher up to 1,000 revisions in one message.
+        fragment: true,
         ..WatchCreateRequest::default()
     };
     WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
@@ -174,18 +213,17 @@ fn create(start_revision: i64) -> WatchRequest {
 
 /// Reads the whole registry at one revision.
 async fn load(etcd: &Etcd, cache: &Cache) -> Result<i64, StoreError> {
-    let (mut start, end) = (Bytes::from_static(keys::ROOT.as_bytes()), keys::end_of(keys::ROOT));
-    let (mut items, mut revision) = (Vec::new(), 0);
-    loop {
-        let page = etcd.page(start.clone(), end.clone(), LOAD_PAGE_ITEMS, revision).await?;
-        revision = page.revision;
+    let start = Bytes::from_static(keys::ROOT.as_bytes());
+    let mut pager = Pager::new(etcd, start, keys::end_of(keys::ROOT), 0);
+
+    let mut items = Vec::new();
+    while let Some(page) = pager.next(usize::MAX).await? {
         // Copies, so that no page stays in memory as a whole.
-        items.extend(page.items.iter().map(|item| (item.key.to_vec(), Entry::of(item))));
-        let Some((last, _)) = items.last().filter(|_| page.more > 0) else { break };
-        start = [last.as_slice(), &[0]].concat().into();
+        items.extend(page.iter().map(|item| (item.key.to_vec(), Entry::of(item))));
     }
-    cache.load(revision, items);
-    Ok(revision)
+
+    cache.load(pager.revision(), items);
+    Ok(pager.revision())
 }
 
 type Reader = oneshot::Sender<i64>;
@@ -221,9 +259,29 @@ impl Newest {
 #[cfg(test)]
 mod tests {
     use wire::etcdserverpb::ResponseHeader;
-    use wire::mvccpb::{Event, KeyValue};
+    use wire::mvccpb::KeyValue;
 
     use super::*;
+
+    #[test]
+    fn watch_fragments_never_split_a_revision() {
+        let mut fragments = Fragments::default();
+        let mut receive = |revisions: &[i64], fragment| {
+            let events = revisions.iter().map(|&mod_revision| Event {
+                kv: Some(KeyValue { mod_revision, ..Default::default() }),
+                ..Default::default()
+            });
+            let message =
+                WatchResponse { events: events.collect(), fragment, ..Default::default() };
+            let complete = fragments.complete_revisions(message)?;
+            Some((complete.events.len(), heard_up_to(&complete)?))
+        };
+
+        assert_eq!(receive(&[5, 6, 7], true), Some((2, 6)));
+        assert_eq!(receive(&[7, 7], true), None);
+        assert_eq!(receive(&[7, 8], false), Some((5, 8)));
+        assert_eq!(receive(&[9], false), Some((1, 9)));
+    }
 
     #[test]
     fn a_watch_that_only_exists_has_heard_nothing() {
