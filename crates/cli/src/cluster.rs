@@ -246,13 +246,14 @@ async fn store(
     if let Some(endpoints) = &args.store_endpoints {
         return daemon::channel::connect(endpoints, None);
     }
-    let config = match open {
+    let mut config = match open {
         Some(own) => members::config(layout, own, initial, ctx)?,
         None => ::store::Config {
             data_dir: layout.store().display().to_string(),
             ..::store::Config::default()
         },
     };
+    config.accept_data_loss = args.accept_data_loss;
     let store = ::store::open(&config, ctx).await.context("open the store")?;
     let channel = daemon::channel::in_memory(store.routes(), ());
     if let Some(own) = open {

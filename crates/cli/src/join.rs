@@ -64,6 +64,9 @@ pub(crate) struct Args {
     /// How this node serves Services: nftables, ipvs or userspace
     #[arg(long, value_name = "MODE", default_value = "nftables", value_parser = node::mode)]
     proxy_mode: proxy::Mode,
+    /// Start even if this host's store has lost acknowledged writes, if it is the only member left
+    #[arg(long)]
+    accept_data_loss: bool,
     /// What is logged, as a tracing filter
     #[arg(long, value_name = "FILTER", default_value = "info")]
     log: String,
@@ -186,7 +189,8 @@ async fn run(
     let place = &member.place;
     if let Some(initial) = &place.initial_cluster {
         let board = Board::new(&ctx.clock);
-        let up = up::Args::joined(place, args.containerd_address.clone(), args.proxy_mode);
+        let mut up = up::Args::joined(place, args.containerd_address.clone(), args.proxy_mode);
+        up.accept_data_loss = args.accept_data_loss;
         return cluster::run(&up, Some(initial), layout, &board, ctx).await;
     }
     let url = place.servers.first().context("no API server is known")?;

@@ -115,7 +115,9 @@ async fn again(error: anyhow::Error, waited: u64) -> anyhow::Result<()> {
         () = tokio::time::sleep(daemon::jitter(Duration::from_secs(wait))) => {}
     }
     let mut own = Command::new(std::env::current_exe()?);
-    own.args(std::env::args_os().skip(1)).env(WAITED, wait.to_string());
+    // The operator accepted one loss, not every future one.
+    let args = std::env::args_os().skip(1).filter(|arg| arg != "--accept-data-loss");
+    own.args(args).env(WAITED, wait.to_string());
     Err(own.exec()).context("start again")
 }
 

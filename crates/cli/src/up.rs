@@ -60,6 +60,9 @@ pub(crate) struct Args {
     /// Name of this node [default: the one it had here, or the machine's]
     #[arg(long, value_name = "NAME")]
     pub(crate) node_name: Option<String>,
+    /// Start even if the store has lost acknowledged writes, and continue with the remaining data
+    #[arg(long)]
+    pub(crate) accept_data_loss: bool,
     /// What is logged, as a tracing filter
     #[arg(long, value_name = "FILTER", default_value = "info")]
     log: String,
@@ -87,6 +90,7 @@ impl Args {
             token_file: None,
             scheduler_profiles: None,
             node_name: Some(place.node.clone()),
+            accept_data_loss: false,
             log: String::new(),
         }
     }

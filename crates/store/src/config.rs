@@ -39,6 +39,8 @@ pub struct Config {
     pub watch_progress_s: u64,
     /// Seconds after its last use when the token of a user ends.
     pub auth_token_ttl_s: u64,
+    /// Start even if acknowledged writes are missing from `data_dir`, and continue with the remaining data. Works only for a cluster's sole member. Set it for one start only.
+    pub accept_data_loss: bool,
 }
 
 /// The clients' side.
@@ -95,6 +97,7 @@ impl Default for Config {
             snapshot_entries: 100_000,
             watch_progress_s: 600,
             auth_token_ttl_s: 300,
+            accept_data_loss: false,
         }
     }
 }

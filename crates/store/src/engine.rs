@@ -281,22 +281,43 @@ impl Engine {
     /// # Errors
     /// When the revision is compacted or in the future, or the caller may not read it.
     pub fn range(&self, by: &By, request: &RangeRequest) -> Result<RangeResponse, Refusal> {
-        let (found, header) = self.find(by, request)?;
+        self.range_page(by, request, usize::MAX)
+    }
+
+    /// Like [`Engine::range`], but ends a response in key order after about `bytes_max` and sets `more`.
+    ///
+    /// # Errors
+    /// As [`Engine::range`].
+    pub fn range_page(
+        &self,
+        by: &By,
+        request: &RangeRequest,
+        bytes_max: usize,
+    ) -> Result<RangeResponse, Refusal> {
+        let (found, header) = self.find(by, request, bytes_max)?;
         let mut response = if found.is_whole() {
             found.finish(&())?
         } else {
             // The disk is read while others write; what is found from here on stays readable for us.
             let (_whole, _held) = (self.refill.read(), self.state.hold());
-            self.find(by, request)?.0.finish(&*self.state)?
+            match self.find(by, request, bytes_max)?.0.finish(&*self.state) {
+                Err(_) if self.state.is_closed() => return Err(Refusal::Stopped),
+                finished => finished?,
+            }
         };
         response.header = Some(header);
         Ok(response)
     }
 
-    fn find(&self, by: &By, request: &RangeRequest) -> Result<(Found, ResponseHeader), Refusal> {
+    fn find(
+        &self,
+        by: &By,
+        request: &RangeRequest,
+        bytes_max: usize,
+    ) -> Result<(Found, ResponseHeader), Refusal> {
         let applied = self.applied.read();
         applied.auth.read(by, &request.key, &request.range_end)?;
-        Ok((applied.mvcc.find(request)?, applied.mvcc.header()))
+        Ok((applied.mvcc.find(request, bytes_max)?, applied.mvcc.header()))
     }
 
     /// Answers a transaction that only reads.
@@ -365,7 +386,7 @@ impl Engine {
         if from < applied.mvcc.compacted() {
             return Err(Missed::Compacted(applied.mvcc.compacted()));
         }
-        let mut found = found.map_err(Missed::Lost)?;
+        let mut found = found.inspect_err(|_| self.state.report_damage()).map_err(Missed::Lost)?;
         if prev {
             fill_prev(&applied.mvcc, &self.state, &mut found);
         }

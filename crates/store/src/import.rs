@@ -46,7 +46,9 @@ const PAGE_BYTES: usize = 4 << 20;
 const PAGE_BYTES_MAX: usize = 256 << 20;
 /// Keys of the first page, and of the largest.
 const FIRST_PAGE_KEYS: i64 = 64;
-const PAGE_KEYS_MAX: i64 = 10_000;
+const PAGE_KEYS_MAX: i64 = 1000;
+/// Factor by which the key count may grow after a page, and by which it shrinks after an oversized one.
+const PAGE_RESIZE_FACTOR: i64 = 4;
 /// Keys between two lines about how far it is.
 const KEYS_PER_LINE: usize = 50_000;
 /// Leases that are asked for at the same time.
@@ -251,13 +253,23 @@ impl Keys {
         let mut said = 0;
         loop {
             let request = RangeRequest {
-                key: from,
+                key: from.clone(),
                 range_end: Bytes::from_static(&[0]),
                 limit,
                 revision: self.revision,
                 ..RangeRequest::default()
             };
-            let answer = client.range(request).await.map_err(|status| refused(&status))?;
+            let mut request = Request::new(request);
+            request.metadata_mut().insert(crate::RANGE_BYTES_HEADER, PAGE_BYTES.into());
+
+            let answer = match client.range(request).await {
+                // Large values can follow small ones, and etcd limits a page only by key count.
+                Err(status) if limit > 1 && is_too_large(&status) => {
+                    limit = (limit / PAGE_RESIZE_FACTOR).max(1);
+                    continue;
+                }
+                answer => answer.map_err(|status| refused(&status))?,
+            };
             let RangeResponse { header, kvs, more, count } = answer.into_inner();
             if self.revision == 0 {
                 let header = header.context("an answer without a header")?;
@@ -265,7 +277,7 @@ impl Keys {
                 self.mark = Mark { index: header.cluster_id, term: header.raft_term };
                 all = count;
             }
-            limit = next_limit(&kvs);
+            limit = next_limit(&kvs).min(limit * PAGE_RESIZE_FACTOR);
             self.take(kvs);
             let found = self.records.len();
             if found / KEYS_PER_LINE > said {
@@ -297,6 +309,11 @@ fn next_limit(kvs: &[KeyValue]) -> i64 {
     let bytes: usize = kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
     let mean = bytes / kvs.len().max(1);
     i64::try_from(PAGE_BYTES / mean.max(1)).unwrap_or(PAGE_KEYS_MAX).clamp(1, PAGE_KEYS_MAX)
+}
+
+/// Whether a response exceeded our gRPC message limit or the server's.
+fn is_too_large(status: &Status) -> bool {
+    status.message().contains("too large") || status.message().contains("larger than max")
 }
 
 /// Why keys cannot be read, and what to do.
@@ -435,7 +452,7 @@ mod tests {
         };
         assert_eq!(next_limit(&[]), PAGE_KEYS_MAX);
         assert_eq!(next_limit(&page(1, 10)), PAGE_KEYS_MAX);
-        assert_eq!(next_limit(&page(4096, 64)), 1024);
+        assert_eq!(next_limit(&page(8192, 64)), 512);
         assert_eq!(next_limit(&page(8 << 20, 1)), 1);
     }
 }

@@ -13,16 +13,39 @@ use crate::applied::Applied;
 use crate::bootstrap::{cluster_id, member_id};
 use crate::config::Config;
 use crate::engine::Identity;
+use crate::log::{self, WalEnd};
 use crate::members::Members;
 use crate::snapshot::{self, Mark};
+use crate::startup::DataDir;
+use crate::state::State;
 
 /// A file in a data directory that a restore or an import has not filled yet.
 pub(crate) const INCOMPLETE: &str = "incomplete";
+/// The file in a data directory that holds the cluster ID, the member ID and the [`Stage`].
+pub(crate) const MEMBER_FILE: &str = "member";
 /// How long a member may take to answer who belongs to the cluster, and how often all are asked.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 const ROUNDS_MAX: usize = 20;
 const PAUSE: Duration = Duration::from_millis(200);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
+
+/// Whether a member has ever opened its WAL. It tells an interrupted first start from deleted data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Stage {
+    /// It has not, so it cannot have acknowledged anything.
+    New,
+    /// It has.
+    Started,
+    /// An older version wrote the member file and did not record this.
+    Unrecorded,
+}
+
+/// The contents of the member file.
+#[derive(Clone, Copy)]
+struct MemberFile {
+    identity: Identity,
+    stage: Stage,
+}
 
 /// What a member knows when it opens its data.
 #[derive(Debug, Clone)]
@@ -33,6 +56,8 @@ pub struct Start {
     pub joins: Members,
     /// What it begins with, if there are no data yet.
     pub first: Applied,
+    /// The stage in the member file; `None` if the file is missing although there is data.
+    pub stage: Option<Stage>,
 }
 
 /// Finds out who this member is, if need be from the others.
@@ -50,23 +75,25 @@ pub async fn start(
         "{}: a restore or an import to here did not end; run it again, or remove the directory",
         dir.display()
     );
-    let file = dir.join("member");
-    let known = read(&file)?;
+    let file = dir.join(MEMBER_FILE);
+    let recorded = read(&file)?;
+    let known = recorded.map(|recorded| recorded.identity);
+    let stage = stage(&DataDir::new(dir), recorded)?;
     // A member that joins is nobody until it got its first snapshot: the addresses of the others are not in its data.
     let joining = config.initial_cluster_state == "existing"
         && snapshot::list(&SystemDisk, &dir.join("snapshots"))?.is_empty();
     let start = if joining {
-        join(config, tls, ctx).await?
+        Start { stage, ..join(config, tls, ctx).await? }
     } else {
         let (identity, members) = new_cluster(config, known)?;
-        if known.is_none() {
+        if known.is_none() && stage.is_some() {
             refuse_again(config, identity, tls).await?;
         }
         let first = Applied { members, mark: Mark { index: 1, term: 1 }, ..Applied::default() };
-        Start { identity, joins: Members::default(), first }
+        Start { identity, joins: Members::default(), first, stage }
     };
-    match known {
-        Some(known) => ensure!(
+    if let Some(known) = known {
+        ensure!(
             known == start.identity,
             "{}: the data are of member {:x} of cluster {:x}, but the settings are of {:x} of {:x}",
             dir.display(),
@@ -74,10 +101,29 @@ pub async fn start(
             known.cluster,
             start.identity.member,
             start.identity.cluster
-        ),
-        None => write(&file, start.identity)?,
+        );
+    }
+    if stage == Some(Stage::New) {
+        write(&file, start.identity, Stage::New)?;
     }
     Ok(start)
+}
+
+/// Determines [`Start::stage`] from the member file and the files beside it.
+fn stage(dir: &DataDir, recorded: Option<MemberFile>) -> anyhow::Result<Option<Stage>> {
+    let snapshots = snapshot::list(&SystemDisk, &dir.snapshots)?;
+    let has_run = log::has_segments(&SystemDisk, &dir.wal)?
+        || WalEnd::path(&dir.wal).exists()
+        || State::exists(&dir.root);
+    let has_only_initial_snapshot = matches!(snapshots[..], [(Mark { index: 1, .. }, _)]);
+
+    Ok(match recorded.map(|recorded| recorded.stage) {
+        None if has_run || !snapshots.is_empty() => None,
+        None => Some(Stage::New),
+        // An older version restored or imported this directory, and it was never started.
+        Some(Stage::Unrecorded) if !has_run && has_only_initial_snapshot => Some(Stage::New),
+        stage => stage,
+    })
 }
 
 /// What every member of a new cluster begins with: the same members, at an entry that nobody has to replicate.
@@ -117,7 +163,7 @@ pub fn restored(config: &Config, mark: Mark, revision: i64) -> anyhow::Result<Me
     let cluster = cluster_id([identity.cluster, saved]);
     let dir = Path::new(&config.data_dir);
     SystemDisk.create_dir(dir)?;
-    write(&dir.join("member"), Identity { cluster, ..identity })?;
+    write(&dir.join(MEMBER_FILE), Identity { cluster, ..identity }, Stage::New)?;
     Ok(members)
 }
 
@@ -145,7 +191,12 @@ async fn join(config: &Config, tls: Option<&ClientTls>, ctx: &Context) -> anyhow
                         member = format!("{:x}", found.id),
                         "joining a cluster"
                     );
-                    return Ok(Start { identity, joins: members, first: Applied::default() });
+                    return Ok(Start {
+                        identity,
+                        joins: members,
+                        first: Applied::default(),
+                        stage: None,
+                    });
                 }
             }
         }
@@ -197,7 +248,7 @@ async fn ask(url: &str, tls: Option<&ClientTls>) -> anyhow::Result<(u64, Members
     Ok((cluster, Members::new(answer.members)))
 }
 
-fn read(path: &Path) -> anyhow::Result<Option<Identity>> {
+fn read(path: &Path) -> anyhow::Result<Option<MemberFile>> {
     if !path.exists() {
         return Ok(None);
     }
@@ -205,15 +256,22 @@ fn read(path: &Path) -> anyhow::Result<Option<Identity>> {
     let mut words = text.split_whitespace();
     let mut number = || words.next().and_then(|w| u64::from_str_radix(w, 16).ok());
     if let (Some(1), Some(cluster), Some(member)) = (number(), number(), number()) {
-        return Ok(Some(Identity { cluster, member }));
+        let stage = match words.next() {
+            Some("new") => Stage::New,
+            Some(_) => Stage::Started,
+            None => Stage::Unrecorded,
+        };
+        return Ok(Some(MemberFile { identity: Identity { cluster, member }, stage }));
     }
     bail!("{}: not a member file of format 1", path.display());
 }
 
-fn write(path: &Path, new: Identity) -> anyhow::Result<()> {
+/// Writes the member file. Older versions ignore the stage.
+pub(crate) fn write(path: &Path, new: Identity, stage: Stage) -> anyhow::Result<()> {
     if let Some(dir) = path.parent() {
         SystemDisk.create_dir(dir).with_context(|| format!("create {}", dir.display()))?;
     }
-    let text = format!("1 {:016x} {:016x}\n", new.cluster, new.member);
+    let stage = if stage == Stage::New { "new" } else { "started" };
+    let text = format!("1 {:016x} {:016x} {stage}\n", new.cluster, new.member);
     Ok(SystemDisk.replace(path, text.as_bytes())?)
 }

@@ -28,7 +28,9 @@ pub mod peer;
 pub mod recovery;
 pub mod replace;
 pub mod replica;
+mod salvage;
 pub mod snapshot;
+mod startup;
 pub mod state;
 pub mod threads;
 pub mod tokens;
@@ -41,6 +43,10 @@ pub use open::{Store, open};
 /// The header in which the answer to `Status` has the release of Ironclad. Its field `version` is that of the protocol, by which
 /// clients choose features.
 pub const RELEASE_HEADER: &str = "ironclad-release";
+
+/// Request metadata of `KV.Range`: the size in bytes after which the response ends, with `more` set.
+/// The etcd API itself limits a range only by key count.
+pub const RANGE_BYTES_HEADER: &str = "ironclad-range-bytes";
 
 /// Runs a member until shutdown.
 ///

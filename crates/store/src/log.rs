@@ -6,7 +6,9 @@
 //! filled with zeros ahead of the writes, so that a sync need not commit the file's new length.
 //! Only a start reads the log, so it is written past the page cache, in whole blocks, and entries are packed.
 
+mod end;
 mod packing;
+mod scan;
 
 use std::collections::VecDeque;
 use std::io::{self, Read as _};
@@ -17,7 +19,11 @@ use daemon::{Clock, Disk, DiskFile as _, SystemDisk};
 use prometheus_client::metrics::histogram::Histogram;
 
 use crate::snapshot::Mark;
+use end::EndMarker;
+pub use end::WalEnd;
 use packing::{Packer, Unpacker};
+pub use scan::Scan;
+use scan::{Tail, partial_block};
 
 /// The format that is written, and the oldest that is read; others are refused by name. Format 3 has no packed entries,
 /// and format 2 no joint changes of members either.
@@ -124,10 +130,7 @@ pub enum LogError {
         found: u16,
     },
     /// Something that was synced is damaged.
-    #[error(
-        "{path}: corrupt at byte {offset}, before data that was synced later; restore this member \
-         from a snapshot or replace it"
-    )]
+    #[error("{path}: corrupt at byte {offset}, before data that was synced later")]
     Corrupt {
         /// The file.
         path: PathBuf,
@@ -144,6 +147,30 @@ pub enum LogError {
         /// The first behind it.
         found: u64,
     },
+    /// A segment file is missing.
+    #[error("{path}: WAL segment is missing")]
+    SegmentMissing {
+        /// The file.
+        path: PathBuf,
+    },
+    /// The last segment ends before the position in the end marker.
+    #[error("{path}: WAL segment ends at byte {found}, but {synced} bytes were synced")]
+    Truncated {
+        /// The file.
+        path: PathBuf,
+        /// Where its valid records end.
+        found: u64,
+        /// Where they should end.
+        synced: u64,
+    },
+}
+
+impl LogError {
+    /// Whether synced data is missing or damaged, as opposed to temporarily unreadable.
+    #[must_use]
+    pub fn is_data_loss(&self) -> bool {
+        !matches!(self, Self::Io { .. } | Self::Format { .. })
+    }
 }
 
 #[derive(Debug)]
@@ -176,6 +203,7 @@ pub struct Log<D: Disk = SystemDisk> {
     begun: Vec<u8>,
     packer: Packer,
     timer: Option<Timer>,
+    end_marker: Option<EndMarker<D>>,
 }
 
 /// Measures syncs.
@@ -207,50 +235,39 @@ impl<D: Disk> Log<D> {
         sizes: Sizes,
         needed: u64,
     ) -> Result<(Self, Recovered), LogError> {
-        disk.create_dir(dir).map_err(io_error("create", dir))?;
-        let mut recovered = Recovered::default();
-        let mut old = VecDeque::new();
-        let mut sequence = 0;
-        let names = segments(disk, dir)?;
-        let count = names.len();
-        let skipped = skipped(disk, &names, needed)?;
-        for (i, (number, path)) in names.into_iter().enumerate() {
-            let is_last = i + 1 == count;
-            sequence = number;
-            if let Some(last_index) = skipped.get(i).copied() {
-                old.push_back(Segment { path, last_index });
-                continue;
-            }
-            read_segment(disk, &path, number, is_last, &mut recovered)?;
-            let last_index = recovered.entries.last().map_or(0, |entry| entry.index);
-            old.push_back(Segment { path, last_index });
-        }
-        let last_index = recovered.entries.last().map_or(0, |entry| entry.index);
-        sequence += 1;
-        let (file, unnamed) = create(disk, dir, sequence, sizes)?;
-        let path = name(disk, &unnamed)?;
-        let mut log = Self {
-            disk: disk.clone(),
-            dir: dir.to_owned(),
-            sizes,
-            old,
-            file,
-            path,
-            sequence,
-            offset: HEADER_BYTES,
-            synced: HEADER_BYTES,
-            zeroed: sizes.ahead_bytes,
-            full: false,
-            last_index,
-            vote: recovered.vote,
-            buffer: Vec::new(),
-            begun: header(sequence),
-            packer: Packer::new(),
-            timer: None,
+        Scan::read(disk, dir, needed)?.open(disk, dir, sizes)
+    }
+
+    /// Keeps the [`WalEnd`] marker up to date from now on.
+    ///
+    /// # Errors
+    /// When the disk fails.
+    pub fn track_end(&mut self, has_peers: bool) -> Result<(), LogError> {
+        let end = WalEnd {
+            sequence: self.sequence,
+            has_peers,
+            offset: self.synced as u64,
+            last_write_offset: self.synced as u64,
+            last_index: self.last_index,
         };
-        log.vote(log.vote);
-        log.sync()?;
-        Ok((log, recovered))
+        self.end_marker = Some(EndMarker::open(&self.disk, &self.dir, end)?);
+        Ok(())
+    }
+
+    /// Records in the end marker whether the cluster has other members.
+    ///
+    /// # Errors
+    /// When the disk fails.
+    pub fn set_has_peers(&mut self, has_peers: bool) -> Result<(), LogError> {
+        self.end_marker.as_mut().map_or(Ok(()), |marker| marker.set_has_peers(has_peers))
+    }
+
+    /// Records a clean stop in the end marker.
+    ///
+    /// # Errors
+    /// When the disk fails.
+    pub fn close(mut self) -> Result<(), LogError> {
+        self.end_marker.as_mut().map_or(Ok(()), EndMarker::close)
     }
 
     /// Measures syncs from now on.
@@ -307,7 +324,11 @@ impl<D: Disk> Log<D> {
             let took = timer.clock.monotonic().saturating_sub(began);
             timer.seconds.observe(took.as_secs_f64());
         }
+        let written = self.synced..end;
         self.synced = end;
+        if let Some(marker) = &mut self.end_marker {
+            marker.advance(self.sequence, written, self.last_index)?;
+        }
         if self.offset.max(self.packer.taken) >= self.sizes.segment_bytes {
             self.roll()?;
         }
@@ -439,6 +460,18 @@ pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
+/// Whether `dir` holds any WAL segment.
+///
+/// # Errors
+/// When the disk fails.
+pub fn has_segments<D: Disk>(disk: &D, dir: &Path) -> Result<bool, LogError> {
+    Ok(!segments(disk, dir)?.is_empty())
+}
+
+fn segment_path(dir: &Path, sequence: u32) -> PathBuf {
+    dir.join(format!("{sequence:08x}.wal"))
+}
+
 fn segments<D: Disk>(disk: &D, dir: &Path) -> Result<Vec<(u32, PathBuf)>, LogError> {
     let mut found = Vec::new();
     for path in disk.list(dir).map_err(io_error("list", dir))? {
@@ -566,7 +599,7 @@ fn read_segment<D: Disk>(
     number: u32,
     is_last: bool,
     recovered: &mut Recovered,
-) -> Result<(), LogError> {
+) -> Result<Tail, LogError> {
     let bytes = disk.read(path).map_err(io_error("read", path))?;
     let corrupt = |offset| LogError::Corrupt { path: path.to_owned(), offset };
     if bytes.get(..6) != Some(MAGIC) || word(&bytes, 8) != Some(number) {
@@ -577,9 +610,20 @@ fn read_segment<D: Disk>(
         return Err(LogError::Format { path: path.to_owned(), found: format });
     }
     let (mut at, mut unpacker) = (HEADER_BYTES, Unpacker::new());
+    let mut entry_bytes = 0;
+    let tail = |offset, entry_bytes, is_sealed| Tail {
+        path: path.to_owned(),
+        sequence: number,
+        format,
+        is_sealed,
+        offset,
+        file_bytes: bytes.len(),
+        entry_bytes,
+        partial_block: partial_block(&bytes, offset),
+    };
     while let Some(record) = record_at(&bytes, number, at) {
         match record.kind {
-            KIND_SEAL => return Ok(()),
+            KIND_SEAL => return Ok(tail(at, entry_bytes, true)),
             KIND_VOTE => {
                 let body = record.body;
                 let (Some(term), Some(vote), Some(commit)) =
@@ -598,6 +642,7 @@ fn read_segment<D: Disk>(
             }
             KIND_ENTRY | KIND_PACKED => {
                 let entry = read_entry(&record, &mut unpacker).ok_or_else(|| corrupt(at))?;
+                entry_bytes += entry.data.len();
                 keep(entry, path, recovered)?;
             }
             _ => return Err(corrupt(at)),
@@ -614,8 +659,10 @@ fn read_segment<D: Disk>(
     if was_synced {
         return Err(corrupt(at));
     }
-    recovered.torn_bytes = bytes[at..].iter().rposition(|b| *b != 0).map_or(0, |last| last + 1);
-    seal(disk, path, number, at, bytes.len())
+    // A file that was cut within the padding of a record ends before `at`.
+    let rest = bytes.get(at..).unwrap_or_default();
+    recovered.torn_bytes = rest.iter().rposition(|b| *b != 0).map_or(0, |last| last + 1);
+    Ok(tail(at, entry_bytes, false))
 }
 
 fn read_entry(record: &Record, unpacker: &mut Unpacker) -> Option<Entry> {

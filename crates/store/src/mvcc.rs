@@ -233,18 +233,19 @@ impl Mvcc {
         archive: &dyn Archive,
         request: &RangeRequest,
     ) -> Result<RangeResponse, Error> {
-        let mut response = self.find(request)?.finish(archive)?;
+        let mut response = self.find(request, usize::MAX)?.finish(archive)?;
         response.header = Some(self.header());
         Ok(response)
     }
 
-    /// Finds what a range request asks for, without the values that are cold.
+    /// Finds what a range request asks for, without the values that are cold. A result in key order
+    /// ends with the key that brings it to `bytes_max`.
     ///
     /// # Errors
     /// When the revision is compacted or in the future.
-    pub fn find(&self, request: &RangeRequest) -> Result<Found, Error> {
+    pub fn find(&self, request: &RangeRequest, bytes_max: usize) -> Result<Found, Error> {
         let view = View { current: self.revision, compacted: self.compacted };
-        range::find(&self.index, view, request)
+        range::find_page(&self.index, view, request, bytes_max)
     }
 
     /// Answers a transaction that only reads.

@@ -24,6 +24,8 @@ const HEARTBEAT_TICKS: usize = 1;
 /// Bytes of entries in one message, and messages on their way to one member.
 const MESSAGE_BYTES_MAX: u64 = 1 << 20;
 const IN_FLIGHT_MAX: usize = 256;
+/// Bytes of committed entries that are applied in one round, for example while the WAL is replayed.
+const APPLY_BYTES_MAX: u64 = 8 << 20;
 /// Bytes of entries that a leader takes on before the first of them is committed.
 const UNCOMMITTED_BYTES_MAX: u64 = 256 << 20;
 
@@ -153,6 +155,7 @@ impl Node {
             max_size_per_msg: MESSAGE_BYTES_MAX,
             max_inflight_msgs: IN_FLIGHT_MAX,
             max_uncommitted_size: UNCOMMITTED_BYTES_MAX,
+            max_committed_size_per_ready: APPLY_BYTES_MAX,
             check_quorum: true,
             pre_vote: true,
             ..Default::default()

@@ -6,32 +6,30 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::Duration;
 
-use anyhow::{Context as _, bail, ensure};
-use daemon::{Context, Disk as _, Running, SystemDisk};
+use anyhow::{bail, ensure};
+use daemon::{Context, Running};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use wire::etcdserverpb::Member;
 
 use crate::config::Config;
-use crate::engine::{ASKS_MAX, Ask, Engine, Identity};
+use crate::engine::{ASKS_MAX, Ask, Engine};
 use crate::etcd::{Routes, Services, peer_routes, routes};
 use crate::join;
 use crate::lessor::Lessor;
-use crate::log::{Sizes, Timer};
+use crate::log::Timer;
 use crate::members::{Change, Members, What};
 use crate::metrics::Figures;
 use crate::node::{Node, Start};
 use crate::peer::{Peers, REMOVED};
-use crate::recovery::{Recovery, recover};
+use crate::recovery::Recovery;
 use crate::replica::{Input, Refusal, Replica};
-use crate::snapshot;
-use crate::state::State;
+use crate::startup::{self, Found};
 use crate::threads::{self, ROUNDS_MAX};
 use crate::tokens::Tokens;
 use crate::watch::Hub;
 
-const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 /// How often a starting member looks whether it leads yet.
 const START_CHECK: Duration = Duration::from_millis(1);
 /// How long a leader that goes down waits for another.
@@ -73,9 +71,15 @@ pub fn open<'a>(config: &'a Config, ctx: &'a Context) -> Running<'a, Store> {
 async fn opened(config: &Config, ctx: &Context) -> anyhow::Result<Store> {
     let tls = if config.peer.tls == "files" { config.peer.files.client()? } else { None };
     let begin = join::start(config, tls.as_ref(), ctx).await?;
-    let (identity, joins) = (begin.identity, begin.joins.clone());
+    // Bind first, so that a start that fails on a busy port does not touch the WAL or the state.
+    let peer_listener = match config.peer.listen.as_str() {
+        "" => None,
+        address => Some(daemon::serve::bind(address, config.peer.tls == "files").await?),
+    };
+    let joins = begin.joins.clone();
     let config2 = config.clone();
-    let found = ctx.tasks.blocking(move || find(&config2, begin)).await??;
+    let found = ctx.tasks.blocking(move || startup::load(&config2, &begin)).await??;
+    let identity = found.identity;
     // Other members are heard and answered until this one has handed over what it does.
     let last = CancellationToken::new();
     let peer_ctx = Context { shutdown: last.clone(), ..ctx.clone() };
@@ -92,17 +96,13 @@ async fn opened(config: &Config, ctx: &Context) -> anyhow::Result<Store> {
     let services =
         Services { engine, ctx: ctx.clone(), progress_s: config.watch_progress_s, pass_on };
     let engine = &services.engine;
-    if config.peer.listen.is_empty() {
-        ensure!(
-            engine.members.borrow().all.len() < 2,
-            "the cluster has other members, but peer.listen is empty"
-        );
-    } else {
+    ctx.tasks.job(end(engine.clone(), ctx.shutdown.clone(), last));
+    ctx.tasks.part("state", fail_on_damage(engine.clone(), ctx.shutdown.clone()));
+    if let Some(listener) = peer_listener {
         let tls = match config.peer.tls.as_str() {
             "files" => config.peer.files.server()?.map(|tls| tls.config()).transpose()?,
             _ => None,
         };
-        let listener = daemon::serve::bind(&config.peer.listen, tls.is_some()).await?;
         tracing::info!(address = %listener.local_addr()?, "serving members");
         let routes = peer_routes(&services, &peers);
         ctx.tasks.part("peer", daemon::serve::serve(listener, tls, routes, peer_ctx));
@@ -113,8 +113,12 @@ async fn opened(config: &Config, ctx: &Context) -> anyhow::Result<Store> {
                 end = follow(&follower, &peers) => end,
             }
         });
+    } else {
+        ensure!(
+            engine.members.borrow().all.len() < 2,
+            "the cluster has other members, but peer.listen is empty"
+        );
     }
-    ctx.tasks.job(end(engine.clone(), ctx.shutdown.clone(), last));
     until_somebody_leads(engine, ctx).await?;
     let (working, shutdown) = (engine.clone(), ctx.shutdown.clone());
     let itself = Member {
@@ -150,6 +154,16 @@ async fn until_somebody_leads(engine: &Engine, ctx: &Context) -> anyhow::Result<
         tokio::select! {
             () = ctx.shutdown.cancelled() => bail!("stopped while starting"),
             () = tokio::time::sleep(START_CHECK) => {}
+        }
+    }
+}
+
+/// Stops the member when its state turns out to be damaged, because only a restart rebuilds it.
+async fn fail_on_damage(engine: Arc<Engine>, shutdown: CancellationToken) -> anyhow::Result<()> {
+    tokio::select! {
+        () = shutdown.cancelled() => Ok(()),
+        () = engine.state.damaged() => {
+            bail!("the state files are damaged; the next start rebuilds them from snapshot and WAL")
         }
     }
 }
@@ -206,41 +220,6 @@ async fn end(engine: Arc<Engine>, shutdown: CancellationToken, last: Cancellatio
         tokio::time::sleep(START_CHECK).await;
     }
     last.cancel();
-}
-
-/// What was on disk.
-struct Found {
-    identity: Identity,
-    state: State,
-    recovered: Recovery,
-}
-
-fn find(config: &Config, begin: join::Start) -> anyhow::Result<Found> {
-    let dir = Path::new(&config.data_dir);
-    let snapshots = dir.join("snapshots");
-    SystemDisk.create_dir(&snapshots).with_context(|| format!("create {}", dir.display()))?;
-    let boot_id = std::fs::read_to_string(BOOT_ID).unwrap_or_else(|error| {
-        tracing::debug!(%error, "no boot id: the state is used only after a clean end");
-        String::new()
-    });
-    let state = State::open(dir, boot_id.trim())?;
-    let logs = dir.join("log");
-    let is_new =
-        SystemDisk.list(&logs)?.is_empty() && snapshot::list(&SystemDisk, &snapshots)?.is_empty();
-    if is_new && begin.first.mark.index > 0 {
-        snapshot::save(&SystemDisk, &snapshots, &begin.first, &state)?;
-    }
-    let known = state.load()?;
-    let at = known.as_ref().map(|known| known.mark);
-    let mut recovered = recover(&SystemDisk, (&logs, Sizes::default()), &snapshots, known)?;
-    if recovered.torn_bytes > 0 {
-        tracing::warn!(bytes = recovered.torn_bytes, "cut an unfinished write off the log");
-    }
-    if at != Some(recovered.applied.mark) {
-        state.fill(&recovered.applied)?;
-        recovered.applied.mvcc.cool_all();
-    }
-    Ok(Found { identity: begin.identity, state, recovered })
 }
 
 /// Starts the threads of a member.

@@ -1,14 +1,15 @@
 //! What a member finds on its disk when it starts: a state, and the log that goes on from it.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use daemon::{Disk, SystemDisk};
 
 use crate::applied::Applied;
-use crate::log::{Entry, Log, LogError, Recovered, Sizes, Vote};
+use crate::log::{Entry, Log, LogError, Recovered, Scan, Sizes, Vote, WalEnd};
 use crate::replica::KEPT_ENTRIES;
 use crate::snapshot::{self, Mark};
+use crate::state::StateError;
 
 /// A member's disk that cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -19,17 +20,58 @@ pub enum RecoveryError {
     /// The snapshots cannot, or the state beside them.
     #[error(transparent)]
     Io(#[from] io::Error),
+    /// The applied state cannot be opened or rebuilt.
+    #[error(transparent)]
+    State(#[from] StateError),
     /// State and log do not meet.
     #[error(
-        "the log begins at entry {first}, but the state ends at entry {last}: a part is missing; \
-         restore this member from a snapshot"
+        "{wal}: the WAL begins at entry {first}, but the newest usable snapshot in {snapshots} ends \
+         at entry {last}: a snapshot or WAL segment is missing"
     )]
     Missing {
+        /// The WAL directory.
+        wal: PathBuf,
+        /// The snapshot directory.
+        snapshots: PathBuf,
         /// The first entry of the log.
         first: u64,
         /// The last of the state.
         last: u64,
     },
+    /// The WAL ends before an entry that was already applied.
+    #[error(
+        "{path}: missing or truncated: the WAL ends at entry {last}, but entry {applied} was applied"
+    )]
+    WalBehindState {
+        /// The file that should hold the next entry.
+        path: PathBuf,
+        /// The last entry of the WAL.
+        last: u64,
+        /// The last applied entry.
+        applied: u64,
+    },
+    /// A member that has run before has no WAL.
+    #[error("{0}: the WAL is missing, but this member has run before")]
+    WalMissing(PathBuf),
+    /// There is data, but the file with the member and cluster IDs is missing.
+    #[error("{0}: the member file is missing, but the directory holds data")]
+    MemberFileMissing(PathBuf),
+}
+
+impl RecoveryError {
+    /// Whether data is missing or damaged, as opposed to temporarily unreadable.
+    #[must_use]
+    pub fn is_data_loss(&self) -> bool {
+        match self {
+            Self::Log(error) => error.is_data_loss(),
+            Self::Io(error) => snapshot::is_damage(error),
+            Self::State(_) => false,
+            Self::Missing { .. }
+            | Self::WalBehindState { .. }
+            | Self::WalMissing(_)
+            | Self::MemberFileMissing(_) => true,
+        }
+    }
 }
 
 /// What a member starts from.
@@ -60,18 +102,55 @@ pub fn recover<D: Disk>(
     snapshots: &Path,
     known: Option<Applied>,
 ) -> Result<Recovery<D>, RecoveryError> {
-    let last = known.as_ref().map_or(0, |known| known.mark.index);
-    let needed = last.saturating_sub(KEPT_ENTRIES as u64);
-    let (mut log, Recovered { mut entries, vote, begin, torn_bytes }) =
-        Log::open_behind(disk, logs, sizes, needed)?;
-    let known = known.filter(|known| known.mark.index >= begin.index);
-    let applied = known.map_or_else(|| snapshot::newest(disk, snapshots), Ok)?;
-    let mark = applied.mark;
-    let first = entries.first().map_or(begin.index + 1, |first| first.index);
-    if first > mark.index + 1 {
-        return Err(RecoveryError::Missing { first, last: mark.index });
+    recover_at_least(disk, (logs, sizes), snapshots, known, 0)
+}
+
+/// Like [`recover`], but also requires the WAL to reach `applied_index`.
+///
+/// # Errors
+/// As [`recover`]. If data is missing, no file has been changed.
+pub fn recover_at_least<D: Disk>(
+    disk: &D,
+    (logs, sizes): (&Path, Sizes),
+    snapshots: &Path,
+    known: Option<Applied>,
+    applied_index: u64,
+) -> Result<Recovery<D>, RecoveryError> {
+    let mut applied = known.map_or_else(|| snapshot::newest(disk, snapshots), Ok)?;
+    let scan = Scan::read(disk, logs, applied.mark.index.saturating_sub(KEPT_ENTRIES as u64))?;
+    let end = WalEnd::read(disk, logs)?;
+    match end {
+        Some(end) => scan.verify_end(logs, end)?,
+        None => scan.verify_successor(disk, logs)?,
     }
-    let last = entries.last().map_or(begin.index, |last| last.index);
+
+    let begin = scan.recovered.begin;
+    if applied.mark.index < begin.index {
+        applied = snapshot::newest(disk, snapshots)?;
+    }
+    let mark = applied.mark;
+    let first = scan.recovered.entries.first().map_or(begin.index + 1, |first| first.index);
+    if first > mark.index + 1 {
+        let wal = logs.to_owned();
+        let snapshots = snapshots.to_owned();
+        return Err(RecoveryError::Missing { wal, snapshots, first, last: mark.index });
+    }
+
+    // Entries are synced before they are applied. A snapshot can be ahead of the WAL only if it is
+    // the initial one or came from another member.
+    let has_peers = applied.members.all.len() > 1;
+    let own_snapshot_index = if has_peers || mark.index <= 1 { 0 } else { mark.index };
+    let required = applied_index.max(own_snapshot_index);
+    let last = scan.last_index();
+    if last < required {
+        let path = scan.continuation_path(logs);
+        return Err(RecoveryError::WalBehindState { path, last, applied: required });
+    }
+
+    let (mut log, Recovered { mut entries, vote, torn_bytes, .. }) =
+        scan.open(disk, logs, sizes)?;
+    log.track_end(end.map_or(has_peers, |end| end.has_peers))?;
+
     let of_another = entries.iter().any(|e| e.index == mark.index && e.term != mark.term);
     if of_another || last < mark.index {
         // A snapshot of the leader's had come when the end came, and was not installed. What is in

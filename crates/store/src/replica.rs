@@ -341,7 +341,16 @@ impl<D: Disk> Replica<D> {
         }
         output.wants_snapshot = self.node.wants_snapshot();
         self.trim();
+        self.log.set_has_peers(self.members.all.len() > 1)?;
         Ok(output)
+    }
+
+    /// Closes the WAL at a clean stop.
+    ///
+    /// # Errors
+    /// When the disk fails.
+    pub fn close(self) -> Result<(), LogError> {
+        self.log.close()
     }
 
     /// Makes durable that changes of seats are committed, before anybody hears that we know it: members that were let go end
@@ -591,43 +600,11 @@ impl<D: Disk> Replica<D> {
     }
 
     fn read_entry(&mut self, entry: Entry) -> Result<(Option<u64>, Said), ReplicaError> {
-        let index = entry.index;
-        let mut data = match entry.kind {
-            EntryKind::Operation => entry.data.clone(),
-            EntryKind::Member | EntryKind::Members => node::change_data(&entry)?,
-        };
-        let seats = entry.kind != EntryKind::Operation;
-        if data.is_empty() {
-            if !seats {
-                return Ok((None, Said::Nothing));
-            }
+        let DecodedEntry { what, origin, ticket } = decode_entry(&entry, &mut self.members)?;
+        if entry.kind != EntryKind::Operation && matches!(what, Said::Members(Ok(_))) {
             self.node.apply_seats(&entry)?;
-            self.members.leave_joint();
-            return Ok((None, Said::Members(Ok(self.members.clone()))));
         }
-        if data.len() < ENVELOPE_BYTES {
-            return Err(ReplicaError::Entry(index));
-        }
-        let (origin, ticket, kind) = (data.get_u64_le(), data.get_u64_le(), data.get_u8());
-        let ticket = (origin == self.id).then_some(ticket);
-        let what = match kind {
-            OPERATION => Said::Operation(data),
-            STEP | MEMBERS => {
-                let change = if kind == STEP {
-                    Step::decode(data).map(|step| Change { steps: vec![step] })
-                } else {
-                    Change::decode(data)
-                };
-                let change = change.map_err(|_| ReplicaError::Entry(index))?;
-                let changed = self.members.apply(&change);
-                if seats && changed.is_ok() {
-                    self.node.apply_seats(&entry)?;
-                }
-                Said::Members(changed.map(|()| self.members.clone()))
-            }
-            _ => return Err(ReplicaError::Entry(index)),
-        };
-        Ok((ticket, what))
+        Ok((ticket.filter(|_| origin == self.id), what))
     }
 
     fn ask_reads(&mut self) {
@@ -676,6 +653,57 @@ impl<D: Disk> Replica<D> {
             self.node.compact(self.given.saturating_sub(entries as u64 / 2));
         }
     }
+}
+
+/// The meaning of a committed entry.
+pub(crate) struct DecodedEntry {
+    pub(crate) what: Said,
+    /// The ID of the member that proposed the entry, or 0 for Raft's own entries.
+    origin: u64,
+    /// The proposer's ticket.
+    ticket: Option<u64>,
+}
+
+/// Decodes a committed entry. A membership change is applied to `members`.
+pub(crate) fn decode_entry(
+    entry: &Entry,
+    members: &mut Members,
+) -> Result<DecodedEntry, ReplicaError> {
+    let index = entry.index;
+    let mut data = match entry.kind {
+        EntryKind::Operation => entry.data.clone(),
+        EntryKind::Member | EntryKind::Members => node::change_data(entry)?,
+    };
+
+    if data.is_empty() {
+        let what = if entry.kind == EntryKind::Operation {
+            Said::Nothing
+        } else {
+            members.leave_joint();
+            Said::Members(Ok(members.clone()))
+        };
+        return Ok(DecodedEntry { what, origin: 0, ticket: None });
+    }
+    if data.len() < ENVELOPE_BYTES {
+        return Err(ReplicaError::Entry(index));
+    }
+
+    let origin = data.get_u64_le();
+    let ticket = data.get_u64_le();
+    let what = match data.get_u8() {
+        OPERATION => Said::Operation(data),
+        kind @ (STEP | MEMBERS) => {
+            let change = if kind == STEP {
+                Step::decode(data).map(|step| Change { steps: vec![step] })
+            } else {
+                Change::decode(data)
+            };
+            let change = change.map_err(|_| ReplicaError::Entry(index))?;
+            Said::Members(members.apply(&change).map(|()| members.clone()))
+        }
+        _ => return Err(ReplicaError::Entry(index)),
+    };
+    Ok(DecodedEntry { what, origin, ticket: Some(ticket) })
 }
 
 fn quorum(of: usize) -> usize {

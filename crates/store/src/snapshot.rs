@@ -232,20 +232,25 @@ fn end(count: u64) -> [u8; 8] {
 /// When there are snapshots and none can be used.
 pub fn newest<D: Disk>(disk: &D, dir: &Path) -> io::Result<Applied> {
     let snapshots = list(disk, dir)?;
-    let any = !snapshots.is_empty();
+    let mut failure = None;
     for (_, path) in snapshots {
         match load(disk, &path) {
             Ok(read) => return Ok(read),
             Err(error) => {
                 let path = path.display();
                 tracing::error!(%path, %error, "cannot use a snapshot");
+                let message = format!("{path}: no snapshot can be used: {error}");
+                failure.get_or_insert(io::Error::new(error.kind(), message));
             }
         }
     }
-    if any {
-        return Err(damaged(dir, "no snapshot can be used; restore this member from a backup"));
-    }
-    Ok(Applied::default())
+    failure.map_or_else(|| Ok(Applied::default()), Err)
+}
+
+/// Whether an error from reading a snapshot means that the file is damaged or truncated.
+#[must_use]
+pub fn is_damage(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
 }
 
 /// Reads the state in one snapshot.

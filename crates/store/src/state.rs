@@ -1,19 +1,23 @@
 //! Applied state on disk: every change by its revision, in blocks. The only file that names sled.
 //!
 //! A cache: the log and the snapshots are the truth. It is used after a restart only if it was
-//! closed cleanly, or the machine has not been started again since (then no write was lost with
-//! the page cache); else it is thrown away and filled again.
+//! closed cleanly and its files are unchanged since; otherwise it is deleted and rebuilt.
+
+mod integrity;
 
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::ops::Bound;
+use std::panic::AssertUnwindSafe;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use daemon::{Disk as _, SystemDisk};
-use parking_lot::Mutex;
+use parking_lot::{MappedRwLockReadGuard, Mutex, RwLock, RwLockReadGuard};
 use prost::Message as _;
+use tokio_util::sync::CancellationToken;
 use wire::mvccpb::Event;
 
 use crate::applied::{Applied, Round};
@@ -23,6 +27,7 @@ use crate::members::Members;
 use crate::mvcc::record::{self, REVISION_BYTES, Summary};
 use crate::mvcc::{self, Archive, Changes, LARGE_BYTES, Mvcc, Revision};
 use crate::snapshot::Mark;
+use integrity::Integrity;
 
 const BLOCK: u8 = b'b';
 const VALUES: u8 = b'v';
@@ -34,17 +39,26 @@ const MEMBERS: &[u8] = b"p";
 const AUTH: &[u8] = b"u";
 const KEY_BYTES: usize = 1 + REVISION_BYTES;
 const CACHE_BYTES: u64 = 16 << 20;
-const CLEAN: &str = "clean";
+const STATE_DIR: &str = "state";
+const MARK_FILE: &str = "state.mark";
 /// Blocks written at once while the state is filled from a snapshot or forgets what was compacted.
 const BATCH_BLOCKS: usize = 64;
+/// Size limit of those blocks while the state is filled. A block with a large value can be 1.5 MiB.
+const BATCH_BYTES: usize = 8 << 20;
 
 /// The state on disk.
 #[derive(Debug)]
 pub struct State {
-    db: sled::Db,
+    /// `None` once closed.
+    db: RwLock<Option<sled::Db>>,
     dir: PathBuf,
     mark_file: PathBuf,
     kept: Mutex<Kept>,
+    integrity: Integrity,
+    /// Cancelled when a read finds data missing.
+    damaged: CancellationToken,
+    /// Keeps other processes out of the data directory.
+    _lock: Option<File>,
 }
 
 /// What the state has forgotten and somebody may still read.
@@ -73,6 +87,15 @@ pub enum StateError {
     /// The database refused.
     #[error("state: {0}")]
     Database(#[from] sled::Error),
+    /// Another process uses the data directory.
+    #[error("cannot lock {0}: another store process is using this data directory")]
+    InUse(PathBuf),
+    /// The database panicked on damaged files.
+    #[error("state: the database panicked")]
+    Panicked,
+    /// The database hangs on damaged files.
+    #[error("state: the files are damaged and reading them stalled; start again to rebuild them")]
+    Stalled,
 }
 
 impl State {
@@ -80,53 +103,149 @@ impl State {
     ///
     /// # Errors
     /// When the disk fails or another process has it open.
-    pub fn open(dir: &Path, boot_id: &str) -> Result<Self, StateError> {
-        let (tree, mark_file) = (dir.join("state"), dir.join("state.mark"));
-        let trusted = std::fs::read_to_string(&mark_file).is_ok_and(|mark| {
-            mark.trim() == CLEAN || (mark.trim() == boot_id && !boot_id.is_empty())
-        });
-        if !trusted && tree.exists() {
-            tracing::info!("state was not closed cleanly; filling it from snapshot and log");
-            std::fs::remove_dir_all(&tree)?;
-        }
-        let db = match open_database(&tree) {
-            Err(sled::Error::Corruption { .. }) => {
-                tracing::warn!("state is damaged; filling it from snapshot and log");
-                std::fs::remove_dir_all(&tree)?;
-                open_database(&tree)?
-            }
-            opened => opened?,
+    pub fn open(dir: &Path) -> Result<Self, StateError> {
+        let state_dir = dir.join(STATE_DIR);
+        let mark_file = dir.join(MARK_FILE);
+        let lock = integrity::lock(dir)?;
+        // Older versions hold only sled's own lock.
+        integrity::lock(&state_dir.join("db"))?;
+
+        let integrity = integrity::check(&state_dir, &mark_file);
+        integrity::mark_open(&mark_file)?;
+        let mut state = Self {
+            db: RwLock::new(None),
+            dir: state_dir,
+            mark_file,
+            kept: Mutex::default(),
+            integrity,
+            damaged: CancellationToken::new(),
+            _lock: lock,
         };
-        SystemDisk.replace(&mark_file, boot_id.as_bytes())?;
-        Ok(Self { db, dir: tree, mark_file, kept: Mutex::default() })
+
+        if integrity != Integrity::Unusable {
+            let opened = std::panic::catch_unwind(AssertUnwindSafe(|| open_database(&state.dir)));
+            match opened.map_err(|_| StateError::Panicked).and_then(|db| Ok(db?)) {
+                Ok(db) => *state.db.get_mut() = Some(db),
+                Err(error) => tracing::warn!(%error, "state is damaged; rebuilding it"),
+            }
+        }
+        if state.is_closed() {
+            state.recreate()?;
+        }
+        Ok(state)
     }
 
-    /// Reads the whole state, if there is one.
+    /// Whether a state was ever opened below `dir`.
+    #[must_use]
+    pub fn exists(dir: &Path) -> bool {
+        dir.join(MARK_FILE).exists() || dir.join(STATE_DIR).exists()
+    }
+
+    /// Replaces the state with an empty one.
     ///
     /// # Errors
     /// When the disk fails.
+    pub fn recreate(&mut self) -> Result<(), StateError> {
+        *self.db.get_mut() = None;
+        self.integrity = Integrity::Unusable;
+        if self.dir.is_dir() {
+            std::fs::remove_dir_all(&self.dir)?;
+        } else if self.dir.exists() {
+            std::fs::remove_file(&self.dir)?;
+        }
+
+        *self.db.get_mut() = Some(open_database(&self.dir)?);
+        self.integrity = Integrity::Verified;
+        self.damaged = CancellationToken::new();
+        Ok(())
+    }
+
+    /// Whether the files matched their checksum and no read has failed since.
+    #[must_use]
+    pub fn is_verified(&self) -> bool {
+        self.integrity == Integrity::Verified && !self.damaged.is_cancelled()
+    }
+
+    /// Whether [`State::close`] was called.
+    #[must_use]
+    pub fn is_closed(&self) -> bool {
+        self.db().is_err()
+    }
+
+    /// Notes that data is missing from the state, so that the next start rebuilds it.
+    pub fn report_damage(&self) {
+        self.damaged.cancel();
+    }
+
+    /// Completes when damage is reported.
+    pub async fn damaged(&self) {
+        self.damaged.cancelled().await;
+    }
+
+    fn db(&self) -> sled::Result<MappedRwLockReadGuard<'_, sled::Db>> {
+        RwLockReadGuard::try_map(self.db.read_recursive(), Option::as_ref)
+            .map_err(|_| sled::Error::Unsupported("the state is closed".to_owned()))
+    }
+
+    /// The index of the last applied entry; 0 if the state is empty or damaged.
+    ///
+    /// # Errors
+    /// When reading stalls.
+    pub fn applied_index(&self) -> Result<u64, StateError> {
+        let mark = self.read_at_startup(|db, _| Ok(db.get(MARK)?.and_then(|m| decode_mark(&m))))?;
+        Ok(mark.map_or(0, |(mark, _)| mark.index))
+    }
+
+    /// Reads the whole state. Returns `None` if it is empty or damaged.
+    ///
+    /// # Errors
+    /// When reading stalls.
     pub fn load(&self) -> Result<Option<Applied>, StateError> {
-        let Some(mark) = self.db.get(MARK)? else { return Ok(None) };
+        self.read_at_startup(Self::read_all)
+    }
+
+    /// Runs `read` on files that may be damaged. A failure yields `None` and is reported as damage.
+    fn read_at_startup<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&sled::Db, &AtomicU64) -> Result<Option<T>, StateError> + Send + 'static,
+    ) -> Result<Option<T>, StateError> {
+        let db = self.db()?.clone();
+        let result = integrity::supervise_read(move |progress| read(&db, progress));
+
+        match result.inspect_err(|_| self.report_damage()) {
+            Err(StateError::Stalled) => Err(StateError::Stalled),
+            Err(error) => {
+                tracing::warn!(%error, "state is damaged; rebuilding it");
+                Ok(None)
+            }
+            found => found,
+        }
+    }
+
+    fn read_all(db: &sled::Db, progress: &AtomicU64) -> Result<Option<Applied>, StateError> {
+        let Some(mark) = db.get(MARK)? else { return Ok(None) };
         let Some((mark, mut summary)) = decode_mark(&mark) else { return Ok(None) };
-        for item in self.db.scan_prefix([LEASE]) {
+        for item in db.scan_prefix([LEASE]) {
+            progress.fetch_add(1, Ordering::Relaxed);
             let (key, value) = item?;
             summary.leases.extend(number(&key[1..]).zip(number(&value)));
         }
-        for item in self.db.scan_prefix([ALARM]) {
+        for item in db.scan_prefix([ALARM]) {
             let (key, _) = item?;
             let kind = key.get(9..).and_then(number).and_then(|n| i32::try_from(n).ok());
             let member = key.get(1..9).and_then(number).map(i64::cast_unsigned);
             summary.alarms.extend(member.zip(kind));
         }
-        let members = self.db.get(MEMBERS)?.and_then(|bytes| Members::decode(&*bytes).ok());
+        let members = db.get(MEMBERS)?.and_then(|bytes| Members::decode(&*bytes).ok());
         let Some(members) = members else { return Ok(None) };
-        let auth = match self.db.get(AUTH)? {
+        let auth = match db.get(AUTH)? {
             Some(bytes) => Auth::decode(&*bytes).ok(),
             None => Some(Auth::default()),
         };
         let Some(auth) = auth else { return Ok(None) };
         let mut mvcc = Mvcc::begin(&summary);
-        for item in self.db.scan_prefix([BLOCK]) {
+        for item in db.scan_prefix([BLOCK]) {
+            progress.fetch_add(1, Ordering::Relaxed);
             let (_, block) = item?;
             let Some(block) = block::decompress(&block) else { return Ok(None) };
             for (at, bytes) in block::records(&block) {
@@ -144,19 +263,20 @@ impl State {
     pub fn fill(&self, applied: &Applied) -> Result<(), StateError> {
         let Applied { mvcc, members, auth, mark } = applied;
         // First, so that a crash leaves no state that looks whole.
-        self.db.remove(MARK)?;
-        self.db.clear()?;
+        self.db()?.remove(MARK)?;
+        self.db()?.clear()?;
         let mut writer = Writer::default();
         mvcc.records(self, |at, event| {
             writer.add(at, event);
-            if writer.blocks >= BATCH_BLOCKS {
+            if writer.blocks >= BATCH_BLOCKS || writer.bytes >= BATCH_BYTES {
                 writer.blocks = 0;
+                writer.bytes = 0;
                 let batch = std::mem::take(&mut writer.batch);
-                self.db.apply_batch(batch).map_err(io::Error::other)?;
+                self.db().and_then(|db| db.apply_batch(batch)).map_err(io::Error::other)?;
             }
             Ok(())
         })?;
-        self.db.apply_batch(writer.finish())?;
+        self.db()?.apply_batch(writer.finish())?;
         let summary = mvcc.summary();
         self.write(&Round {
             mark: *mark,
@@ -206,7 +326,7 @@ impl State {
             batch.insert(AUTH, auth.encode_to_vec());
         }
         batch.insert(MARK, encode_mark(round));
-        self.db.apply_batch(batch)?;
+        self.db()?.apply_batch(batch)?;
         self.forget(removed)
     }
 
@@ -243,7 +363,7 @@ impl State {
                 // In no block: go on where the next one begins.
                 let after =
                     (Bound::Excluded(key(family, at)), Bound::Excluded([family + 1; KEY_BYTES]));
-                let Some((begin, _)) = self.db.range(after).next().transpose()? else { break };
+                let Some((begin, _)) = self.db()?.range(after).next().transpose()? else { break };
                 let begin = begin.get(1..).and_then(record::decode_revision).unwrap_or(at);
                 next = removed.range(begin..).next().copied();
                 continue;
@@ -255,16 +375,17 @@ impl State {
             }
             count += 1;
             if count % BATCH_BLOCKS == 0 {
-                self.db.apply_batch(std::mem::take(&mut batch))?;
+                self.db()?.apply_batch(std::mem::take(&mut batch))?;
             }
         }
-        self.db.apply_batch(batch)?;
+        self.db()?.apply_batch(batch)?;
         Ok(())
     }
 
     /// The block of a family that a revision is in, if it is in one.
     fn block(&self, family: u8, at: Revision) -> sled::Result<Option<(sled::IVec, Vec<u8>)>> {
-        let found = self.db.range(&[family][..]..=&key(family, at)[..]).next_back().transpose()?;
+        let found =
+            self.db()?.range(&[family][..]..=&key(family, at)[..]).next_back().transpose()?;
         found.map(|(key, block)| Ok((key, whole(&block)?))).transpose()
     }
 
@@ -318,7 +439,7 @@ impl State {
         let first = first.map_or_else(|| key(BLOCK, from).to_vec(), |(key, _)| key.to_vec());
         let mut all: Vec<Changes> = Vec::new();
         let (mut main, mut events, mut bytes) = (from.main, Vec::new(), 0);
-        for item in self.db.range(first..=key(BLOCK, to).to_vec()) {
+        for item in self.db()?.range(first..=key(BLOCK, to).to_vec()) {
             let (_, block) = item?;
             for (at, record) in block::records(&whole(&block)?) {
                 if at < from || at > to {
@@ -343,7 +464,7 @@ impl State {
     /// Bytes on disk.
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        self.db.size_on_disk().unwrap_or(0)
+        self.db().and_then(|db| db.size_on_disk()).unwrap_or(0)
     }
 
     /// Closes the state so that it can be used after a restart of the machine.
@@ -351,10 +472,16 @@ impl State {
     /// # Errors
     /// When the disk fails; the state is filled again then.
     pub fn close(&self) -> Result<(), StateError> {
-        self.db.flush()?;
+        let Some(db) = self.db.write().take() else { return Ok(()) };
+        if self.damaged.is_cancelled() {
+            return Ok(());
+        }
+
+        // Dropping the database stops its background thread, so the files no longer change.
+        db.flush()?;
+        drop(db);
         sync_below(&self.dir)?;
-        SystemDisk.replace(&self.mark_file, CLEAN.as_bytes())?;
-        Ok(())
+        Ok(integrity::mark_closed(&self.dir, &self.mark_file, self.integrity)?)
     }
 }
 
@@ -364,11 +491,17 @@ impl Archive for State {
         // In the order of the disk, so that each block is read once.
         order.sort_unstable_by_key(|i| wanted[*i].0);
         let (mut values, mut last) = (vec![None; wanted.len()], None);
+        if self.is_closed() {
+            return values;
+        }
         for i in order {
             values[i] = self.find(wanted[i], &mut last).unwrap_or_else(|error| {
                 tracing::error!(%error, main = wanted[i].0.main, "cannot read a cold value");
                 None
             });
+        }
+        if values.contains(&None) {
+            self.report_damage();
         }
         values
     }
@@ -388,6 +521,7 @@ struct Writer {
     values: Packer,
     batch: sled::Batch,
     blocks: usize,
+    bytes: usize,
 }
 
 impl Writer {
@@ -404,6 +538,7 @@ impl Writer {
         if let Some((first, block)) = block {
             self.batch.insert(&key(family, first)[..], block::compress(&block));
             self.blocks += 1;
+            self.bytes += block.len();
         }
     }
 
@@ -491,7 +626,7 @@ mod tests {
     #[test]
     fn what_is_held_is_removed_when_the_last_holder_has_gone() {
         let dir = tempfile::tempdir().unwrap();
-        let state = State::open(dir.path(), "boot").unwrap();
+        let state = State::open(dir.path()).unwrap();
         let at = |main: i64| Revision { main, sub: 0 };
         let changes = vec![put(2, b"old"), put(3, b"older"), put(4, b"new")];
         state.write(&Round { changes, revision: 4, ..Round::default() }).unwrap();

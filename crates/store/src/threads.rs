@@ -28,7 +28,7 @@ use crate::watch::Behind;
 
 /// Rounds that may wait between two threads.
 pub const ROUNDS_MAX: usize = 64;
-/// Bytes of requests that one sync takes.
+/// Bytes of requests that one sync takes, and that one write to the state takes.
 const BATCH_BYTES_MAX: usize = 8 << 20;
 /// The archive gets a large round, or what there is once nothing has come for so long: many changes cost it little more
 /// than one.
@@ -110,6 +110,8 @@ pub enum Wanted {
     IfDue,
     /// Since a member needs it.
     Now,
+    /// None any more: everything is archived, and the state can be closed.
+    Close,
 }
 
 #[derive(Debug)]
@@ -222,7 +224,7 @@ pub fn log_thread(
         let mut next = Some(first);
         while let Some(ask) = next {
             if matches!(ask, Ask::Stop) {
-                return Ok(());
+                return Ok(replica.close()?);
             }
             bytes += desk.take_in(ask, &mut inputs);
             next = if bytes > BATCH_BYTES_MAX { None } else { asks.try_recv().ok() };
@@ -430,8 +432,7 @@ fn install(engine: &Engine, mark: Mark, archive: &SyncSender<Keep>) -> anyhow::R
     Ok(())
 }
 
-/// Runs the archive thread until the apply thread ends: writes old values to disk, and has snapshots made. Closes the
-/// state at the end.
+/// Runs the archive thread until the apply thread ends: writes old values to disk, and has snapshots made.
 ///
 /// # Errors
 /// When the disk fails.
@@ -444,7 +445,9 @@ pub fn archive_thread(
     while let Some(keep) = next.take().or_else(|| kept.recv().ok()) {
         let wanted = match keep {
             Keep::Round(mut round) => {
-                while let Ok(more) = kept.try_recv() {
+                while round.bytes < BATCH_BYTES_MAX
+                    && let Ok(more) = kept.try_recv()
+                {
                     match more {
                         Keep::Round(more) => round.merge(*more),
                         other => {
@@ -472,11 +475,13 @@ pub fn archive_thread(
         // If one is being made, the next round asks again, and so does whoever wants one.
         let _busy = snapshots.try_send(wanted);
     }
-    engine.state.close()?;
+    // The snapshot thread may still be reading the state. If it has failed, the state stays unclean.
+    let _failed = snapshots.send(Wanted::Close);
     Ok(())
 }
 
 /// Runs the snapshot thread until the archive thread ends. It has its own, since a large state takes its time.
+/// Closes the state at the end.
 ///
 /// # Errors
 /// When the disk fails.
@@ -485,6 +490,9 @@ pub fn snapshot_thread(engine: &Engine, wanted: &Receiver<Wanted>) -> anyhow::Re
     let mut last = newest.first().map_or(Mark::default(), |(mark, _)| *mark);
     let mut snapshot_bytes = 0;
     while let Ok(wanted) = wanted.recv() {
+        if wanted == Wanted::Close {
+            return Ok(engine.state.close()?);
+        }
         let mark = engine.applied.read().mark;
         let entries = mark.index.saturating_sub(last.index);
         let logged = engine.logged_bytes.load(Ordering::Relaxed);

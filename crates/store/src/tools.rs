@@ -19,7 +19,7 @@ use crate::join;
 use crate::snapshot::{self, Mark};
 
 /// How far revisions are raised unless told otherwise: beyond all that clients of the old store may have seen.
-const RAISE: i64 = 1_000_000_000;
+pub(crate) const RAISE: i64 = 1_000_000_000;
 const HELP: &str = "\
 usage: ironclad-store snapshot save FILE [SETTINGS]      the state of the running member that listens at client.listen
        ironclad-store snapshot verify FILE               whether a backup is whole, and what is in it

@@ -210,7 +210,7 @@ proptest! {
     #[test]
     fn what_is_cold_reads_as_the_model_says(steps in steps()) {
         let dir = tempfile::tempdir().expect("a directory");
-        let state = State::open(dir.path(), "boot").expect("a new state");
+        let state = State::open(dir.path()).expect("a new state");
         let (mut mvcc, mut model) = (Mvcc::default(), Model::new());
         for step in &steps {
             let before = model.revision();

@@ -25,13 +25,16 @@ impl Kv for Services {
         request: Request<RangeRequest>,
     ) -> Result<Response<RangeResponse>, Status> {
         let by = self.by(&request).await?;
+        let bytes_max = request.metadata().get(crate::RANGE_BYTES_HEADER);
+        let bytes_max = bytes_max.and_then(|value| value.to_str().ok()?.parse().ok());
         let request = request.into_inner();
         check::range(&request).map_err(status)?;
         if !request.serializable {
             self.votes()?;
             self.engine.turn().await?;
         }
-        let mut response = self.engine.range(&by, &request)?;
+        let mut response =
+            self.engine.range_page(&by, &request, bytes_max.unwrap_or(usize::MAX))?;
         self.engine.sign(&mut response.header);
         Ok(Response::new(response))
     }

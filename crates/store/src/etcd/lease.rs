@@ -104,7 +104,9 @@ impl Lease for Services {
         let request = request.into_inner();
         let engine = &self.engine;
         if let Some(leader) = self.leader().await? {
-            let mut answer = LeaseClient::new(leader).lease_time_to_live(request).await?;
+            // The response can list every key of the lease, and the API has no paging for it.
+            let mut leader = LeaseClient::new(leader).max_decoding_message_size(usize::MAX);
+            let mut answer = leader.lease_time_to_live(request).await?;
             engine.sign(&mut answer.get_mut().header);
             return Ok(answer);
         }

@@ -9,18 +9,34 @@ use std::io::{Read as _, Write as _};
 
 use lz4_flex::frame::{BlockMode, BlockSize, FrameDecoder, FrameEncoder, FrameInfo};
 
+/// Size of an LZ4 frame header without optional fields.
+const FRAME_HEADER_BYTES: usize = 7;
+
 /// Packs the entries of one segment, in their order.
 #[derive(Debug)]
 pub(super) struct Packer {
     frame: FrameEncoder<Vec<u8>>,
     /// Bytes that it was given.
     pub(super) taken: usize,
+    /// The segment already has a frame header, so the encoder's own must be dropped.
+    skip_header: bool,
 }
 
 impl Packer {
     pub(super) fn new() -> Self {
+        Self::resume(0)
+    }
+
+    /// Continues the frame of a segment that already holds `taken` uncompressed bytes.
+    ///
+    /// Linked blocks may refer to earlier ones but need not, so a new encoder's blocks are a valid continuation.
+    pub(super) fn resume(taken: usize) -> Self {
         let linked = FrameInfo::new().block_size(BlockSize::Max64KB).block_mode(BlockMode::Linked);
-        Self { frame: FrameEncoder::with_frame_info(linked, Vec::new()), taken: 0 }
+        Self {
+            frame: FrameEncoder::with_frame_info(linked, Vec::new()),
+            taken,
+            skip_header: taken > 0,
+        }
     }
 
     /// The part of the frame that has `data`.
@@ -28,7 +44,13 @@ impl Packer {
         self.taken += data.len();
         let packed = self.frame.write_all(data).and_then(|()| self.frame.flush());
         packed.expect("memory takes everything");
-        std::mem::take(self.frame.get_mut())
+
+        let mut packed = std::mem::take(self.frame.get_mut());
+        if self.skip_header && !packed.is_empty() {
+            packed.drain(..FRAME_HEADER_BYTES);
+            self.skip_header = false;
+        }
+        packed
     }
 }
 
@@ -82,6 +104,9 @@ mod tests {
             let (mut packer, mut unpacker) = (Packer::new(), Unpacker::new());
             for (piece, times) in entries {
                 let data = piece.repeat(times);
+                if piece.len() % 3 == 0 {
+                    packer = Packer::resume(packer.taken);
+                }
                 assert_eq!(unpacker.unpack(&packer.pack(&data), data.len()), Some(data));
             }
         }

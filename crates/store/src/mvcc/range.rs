@@ -61,6 +61,19 @@ impl Found {
 /// # Errors
 /// When the revision is compacted or in the future.
 pub fn find(index: &Index, view: View, request: &RangeRequest) -> Result<Found, Error> {
+    find_page(index, view, request, usize::MAX)
+}
+
+/// Like [`find`], but ends a result in key order with the key that brings it to `bytes_max`.
+///
+/// # Errors
+/// When the revision is compacted or in the future.
+pub fn find_page(
+    index: &Index,
+    view: View,
+    request: &RangeRequest,
+    bytes_max: usize,
+) -> Result<Found, Error> {
     let at = if request.revision <= 0 { view.current } else { request.revision };
     if at > view.current {
         return Err(Error::FutureRevision);
@@ -73,14 +86,15 @@ pub fn find(index: &Index, view: View, request: &RangeRequest) -> Result<Found, 
     if request.count_only {
         return Ok(Found { total: live.count(), ..Found::default() });
     }
-    let limit = usize::try_from(request.limit).ok().filter(|n| *n > 0).unwrap_or(usize::MAX);
+    let mut limit = usize::try_from(request.limit).ok().filter(|n| *n > 0).unwrap_or(usize::MAX);
     let order = order(request);
     // Without a sort order etcd sorts by another target than the key only what the limit let in.
     let unsorted = order.is_none() || request.sort_order() == SortOrder::None;
     let in_order = unsorted && !filters(request);
-    let fetch = if in_order { limit.saturating_add(1) } else { usize::MAX };
+    let mut fetch = if in_order { limit.saturating_add(1) } else { usize::MAX };
     let needs_value = !request.keys_only || order.is_some_and(|o| o.0 == SortTarget::Value);
     let (mut total, mut kvs, mut cold) = (0, Vec::new(), Cold::default());
+    let mut bytes = 0;
     for (key, version) in live {
         total += 1;
         if !passes(request, version) || kvs.len() >= fetch {
@@ -94,6 +108,12 @@ pub fn find(index: &Index, view: View, request: &RangeRequest) -> Result<Found, 
             }
         }
         kvs.push(kv);
+
+        bytes += key.len() + if needs_value { version.size as usize } else { 0 };
+        if bytes >= bytes_max && order.is_none() && kvs.len() < limit {
+            limit = kvs.len();
+            fetch = limit + 1;
+        }
     }
     // What is only there to show that there is more needs no value.
     if order.is_none() {

@@ -13,6 +13,8 @@ const PUT: u8 = 0;
 const TOMBSTONE: u8 = 1;
 /// Records whose cold values are read from the archive together.
 const READ_TOGETHER: usize = 128;
+/// Size limit of the values that are read together.
+const READ_TOGETHER_BYTES: usize = 8 << 20;
 /// Bytes of an encoded revision.
 pub const REVISION_BYTES: usize = 12;
 
@@ -191,7 +193,17 @@ impl Mvcc {
             .flat_map(|(key, h)| h.versions.iter().map(move |v| (v.at, key, v)))
             .collect();
         all.sort_unstable_by_key(|(at, _, _)| *at);
-        for part in all.chunks(READ_TOGETHER) {
+
+        let mut rest = &all[..];
+        while !rest.is_empty() {
+            let mut bytes = 0;
+            let fitting = rest.iter().take(READ_TOGETHER).take_while(|(_, _, version)| {
+                bytes += version.size as usize;
+                bytes <= READ_TOGETHER_BYTES
+            });
+            let part;
+            (part, rest) = rest.split_at(fitting.count().max(1));
+
             let (mut kvs, mut cold) = (Vec::with_capacity(part.len()), Cold::default());
             for (place, (_, key, version)) in part.iter().enumerate() {
                 let mut kv = version.bare(key);

@@ -227,3 +227,22 @@ fn a_key_may_be_written_once_per_txn_but_in_either_branch() {
     assert_eq!(check(vec![t(vec![d(0, 2)], vec![]), p(1)]), Err(Error::DuplicateKey));
     assert_eq!(check((0..129).map(|_| d(0, 1)).collect()), Err(Error::TooManyOps));
 }
+
+#[test]
+fn range_page_ends_at_the_byte_limit_and_reports_more() {
+    let mut mvcc = Mvcc::default();
+    for key in ["a", "b", "c", "d"] {
+        let value = vec![0; 1000].into();
+        let put = wire::etcdserverpb::PutRequest { key: key.into(), value, ..Default::default() };
+        mvcc.apply(&Op::Put(put), &());
+    }
+
+    for (bytes_max, limit, keys, more) in
+        [(1, 0, 1, true), (1500, 0, 2, true), (1500, 1, 1, true), (4000, 9, 4, false)]
+    {
+        let request =
+            RangeRequest { key: "a".into(), range_end: "z".into(), limit, ..Default::default() };
+        let page = mvcc.find(&request, bytes_max).unwrap().finish(&()).unwrap();
+        assert_eq!((page.kvs.len(), page.more, page.count), (keys, more, 4), "{bytes_max} bytes");
+    }
+}

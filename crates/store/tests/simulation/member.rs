@@ -159,6 +159,7 @@ impl Member {
         (mut rng, now): (Rng, Duration),
     ) -> io::Result<Self> {
         let (logs, snapshots) = ((Path::new(LOG), SIZES), Path::new(SNAPSHOTS));
+        disk.create_dir(Path::new("/member"))?;
         let recovered = recover(disk, logs, snapshots, None).map_err(io::Error::other)?;
         let Recovery { applied, log, vote, before, entries, .. } = recovered;
         let (members, mark) = (applied.members.clone(), applied.mark);

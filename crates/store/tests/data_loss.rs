@@ -1,0 +1,338 @@
+//! A member with damaged files starts with all acknowledged writes, or does not start and names the file.
+#![allow(clippy::unwrap_used)] // helpers of tests, which the linter does not see as tests
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use rand::RngCore as _;
+use store::auth::By;
+use store::members::{Change, What};
+use store::mvcc::Op;
+use store::{Config, Store};
+use tempfile::TempDir;
+use tokio_util::sync::CancellationToken;
+use wire::etcdserverpb::{Member, PutRequest, RangeRequest};
+
+const KEYS: usize = 30;
+const SEGMENT: &str = "log/00000001.wal";
+
+/// Damages a data directory.
+type Damage = fn(&Path);
+/// A damage and its name.
+type Fault = (&'static str, Damage);
+
+struct Running {
+    store: Store,
+    ctx: daemon::Context,
+}
+
+impl Running {
+    async fn start(dir: &Path) -> anyhow::Result<Self> {
+        Self::start_with(dir, Config::default()).await
+    }
+
+    async fn start_accepting_loss(dir: &Path) -> anyhow::Result<Self> {
+        Self::start_with(dir, Config { accept_data_loss: true, ..Config::default() }).await
+    }
+
+    async fn start_with(dir: &Path, config: Config) -> anyhow::Result<Self> {
+        let config = Config { data_dir: dir.display().to_string(), ..config };
+        let ctx = daemon::Context::new(CancellationToken::new());
+        Ok(Self { store: store::open(&config, &ctx).await?, ctx })
+    }
+
+    async fn put(&self, number: usize, value_bytes: usize) {
+        let mut value = vec![0; value_bytes];
+        rand::rng().fill_bytes(&mut value);
+        let key = format!("k{number:03}").into();
+        let put = PutRequest { key, value: value.into(), ..Default::default() };
+        self.store.engine().propose(&By::Store, &Op::Put(put)).await.unwrap();
+    }
+
+    /// Reads every value and returns the number of keys.
+    fn keys(&self) -> usize {
+        let all = RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
+        self.store.engine().range(&By::Store, &all).unwrap().kvs.len()
+    }
+
+    async fn stop(self) {
+        self.ctx.shutdown.cancel();
+        drop(self.store);
+        self.ctx.tasks.join().await.unwrap();
+    }
+}
+
+/// A data directory with [`KEYS`] keys, after a clean stop and as `kill -9` would have left it.
+struct Fixture {
+    stopped: TempDir,
+    killed: TempDir,
+}
+
+async fn fixture(value_bytes: usize) -> Fixture {
+    let stopped = tempfile::tempdir().unwrap();
+    let running = Running::start(stopped.path()).await.unwrap();
+    for number in 0..KEYS {
+        running.put(number, value_bytes).await;
+    }
+
+    let killed = copy_of(stopped.path());
+    running.stop().await;
+    Fixture { stopped, killed }
+}
+
+fn copy_of(dir: &Path) -> TempDir {
+    fn copy(from: &Path, to: &Path) {
+        fs::create_dir_all(to).unwrap();
+        for path in files(from) {
+            let target = to.join(path.file_name().unwrap());
+            if path.is_dir() {
+                copy(&path, &target);
+            } else {
+                // A running store may remove a file of its state meanwhile.
+                let _ = fs::copy(&path, &target);
+            }
+        }
+    }
+
+    let target = tempfile::tempdir().unwrap();
+    copy(dir, target.path());
+    target
+}
+
+fn files(dir: &Path) -> Vec<PathBuf> {
+    fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect()
+}
+
+fn remove(dir: &Path, names: &[&str]) {
+    for path in names.iter().map(|name| dir.join(name)) {
+        if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }.unwrap();
+    }
+}
+
+/// Edits a file. `change` also gets the length without trailing zeros.
+fn edit(path: &Path, change: impl FnOnce(&mut Vec<u8>, usize)) {
+    let mut bytes = fs::read(path).unwrap();
+    let used = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+    change(&mut bytes, used);
+    fs::write(path, bytes).unwrap();
+}
+
+fn truncate_wal(dir: &Path) {
+    edit(&dir.join(SEGMENT), |bytes, used| bytes.truncate(used / 2));
+}
+
+/// Makes a cleanly stopped directory look as if the previous version had written it.
+fn downgrade(dir: &Path) {
+    remove(dir, &["log.end"]);
+    fs::write(dir.join("state.mark"), "clean").unwrap();
+    let member = fs::read_to_string(dir.join("member")).unwrap();
+    fs::write(dir.join("member"), member.replace(" started", "")).unwrap();
+}
+
+async fn start_error(dir: &Path) -> String {
+    match Running::start(dir).await {
+        Ok(running) => {
+            let keys = running.keys();
+            running.stop().await;
+            format!("started with {keys} keys")
+        }
+        Err(error) => format!("{error:#}"),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn missing_wal_data_is_rejected_and_the_file_is_named() {
+    let faults: [Fault; 8] = [
+        (SEGMENT, truncate_wal),
+        (SEGMENT, |dir| edit(&dir.join(SEGMENT), |bytes, used| bytes[used / 2..].fill(0))),
+        (SEGMENT, |dir| edit(&dir.join(SEGMENT), |bytes, used| bytes.truncate(used - 9))),
+        (SEGMENT, |dir| edit(&dir.join(SEGMENT), |bytes, _| bytes.clear())),
+        ("log", |dir| remove(dir, &[SEGMENT])),
+        ("log", |dir| remove(dir, &["log"])),
+        ("log", |dir| {
+            let others = files(dir).into_iter().filter(|path| !path.ends_with("member"));
+            others.for_each(|path| remove(dir, &[path.to_str().unwrap()]));
+        }),
+        ("member", |dir| remove(dir, &["member"])),
+    ];
+    let fixture = fixture(100).await;
+
+    for (number, (file, fault)) in faults.into_iter().enumerate() {
+        for original in [&fixture.stopped, &fixture.killed] {
+            let dir = copy_of(original.path());
+            fault(dir.path());
+
+            // The first attempt must not erase the evidence.
+            for _ in 0..2 {
+                let error = start_error(dir.path()).await;
+                let path = format!("{}:", dir.path().join(file).display());
+                assert!(error.starts_with(&path), "fault {number}: {error}");
+                assert!(error.contains("--accept-data-loss"), "fault {number}: {error}");
+            }
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn removed_last_segment_is_rejected_with_and_without_the_end_marker() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = Running::start(dir.path()).await.unwrap();
+    let put = PutRequest { key: "k".into(), value: vec![1; 1 << 20].into(), ..Default::default() };
+    while !dir.path().join("log/00000002.wal").exists() {
+        running.store.engine().propose(&By::Store, &Op::Put(put.clone())).await.unwrap();
+    }
+    running.put(0, 10).await;
+    running.stop().await;
+
+    for file in ["log/00000002.wal", "log.end"] {
+        remove(dir.path(), &[file, "state"]);
+        let error = start_error(dir.path()).await;
+        assert!(error.contains("00000002.wal: WAL segment is missing"), "{error}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn torn_last_write_recovers_after_a_crash_but_not_after_a_clean_stop() {
+    let fixture = fixture(100).await;
+    let tear = |dir: &Path| edit(&dir.join(SEGMENT), |bytes, used| bytes[used - 20..].fill(0));
+
+    tear(fixture.killed.path());
+    for expected in [KEYS - 1, KEYS] {
+        let running = Running::start(fixture.killed.path()).await.unwrap();
+        assert_eq!(running.keys(), expected);
+        running.put(KEYS, 100).await;
+        running.stop().await;
+        remove(fixture.killed.path(), &["state"]);
+    }
+
+    tear(fixture.stopped.path());
+    assert!(start_error(fixture.stopped.path()).await.contains(SEGMENT));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn accepted_loss_keeps_the_remaining_data_and_never_reuses_revisions() {
+    let fixture = fixture(100).await;
+    let cases: [(&TempDir, Damage, std::ops::RangeInclusive<usize>); 5] = [
+        // After a clean stop, the applied state still has everything.
+        (&fixture.stopped, |dir| remove(dir, &["log"]), KEYS..=KEYS),
+        (&fixture.killed, |dir| remove(dir, &["member"]), KEYS..=KEYS),
+        (&fixture.killed, truncate_wal, 1..=KEYS - 1),
+        (&fixture.killed, |dir| remove(dir, &["log"]), 0..=0),
+        (&fixture.killed, |dir| remove(dir, &["log", "snapshots", "state"]), 0..=0),
+    ];
+
+    for (number, (original, fault, expected)) in cases.into_iter().enumerate() {
+        let dir = copy_of(original.path());
+        fault(dir.path());
+        assert!(start_error(dir.path()).await.contains("--accept-data-loss"));
+
+        let running = Running::start_accepting_loss(dir.path()).await.unwrap();
+        let keys = running.keys();
+        assert!(expected.contains(&keys), "case {number}: {keys} keys");
+        let compacted = running.store.engine().applied.read().mvcc.compacted();
+        assert!(compacted > 1_000_000, "case {number}: watchers would not relist");
+        running.put(KEYS, 100).await;
+        running.stop().await;
+
+        // Snapshot and WAL are complete again.
+        remove(dir.path(), &["state"]);
+        let running = Running::start(dir.path()).await.unwrap();
+        assert_eq!(running.keys(), keys + 1, "case {number}");
+        running.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn loss_cannot_be_accepted_by_a_member_with_peers() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = Running::start(dir.path()).await.unwrap();
+    let peer_ur_ls = vec!["http://127.0.0.1:1".to_owned()];
+    let learner = Member { id: 7, is_learner: true, peer_ur_ls, ..Member::default() };
+    running.store.engine().change(Change::of([What::Add(learner)])).await.unwrap();
+    running.stop().await;
+
+    // The membership change itself is among the lost entries.
+    remove(dir.path(), &["log", "state"]);
+    let error = Running::start_accepting_loss(dir.path()).await.err().unwrap();
+    assert!(format!("{error:#}").contains("the cluster has other members"), "{error:#}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn damaged_state_files_are_rebuilt() {
+    let faults: [Fault; 5] = [
+        ("one blob", |dir| fs::remove_file(&files(&dir.join("state/blobs"))[0]).unwrap()),
+        ("all blobs", |dir| remove(dir, &["state/blobs"])),
+        ("db bit", |dir| edit(&dir.join("state/db"), |bytes, used| bytes[used / 2] ^= 16)),
+        ("db half", |dir| edit(&dir.join("state/db"), |bytes, used| bytes.truncate(used / 2))),
+        ("conf", |dir| edit(&dir.join("state/conf"), |bytes, used| bytes[used / 2] ^= 16)),
+    ];
+    let fixture = fixture(60_000).await;
+
+    for (name, fault) in faults {
+        for is_old_version in [false, true] {
+            let dir = copy_of(fixture.stopped.path());
+            if is_old_version {
+                downgrade(dir.path());
+            }
+            fault(dir.path());
+
+            let running = Running::start(dir.path()).await.expect(name);
+            assert_eq!(running.keys(), KEYS, "{name}");
+            running.stop().await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn missing_snapshots_are_replaced_from_the_state() {
+    let dir = fixture(100).await.stopped;
+
+    for missing in ["snapshots", "state"] {
+        remove(dir.path(), &[missing]);
+        let running = Running::start(dir.path()).await.unwrap();
+        assert_eq!(running.keys(), KEYS);
+        running.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn truncated_wal_of_the_previous_version_is_detected_by_its_state() {
+    let dir = fixture(100).await.stopped;
+    downgrade(dir.path());
+    truncate_wal(dir.path());
+    assert!(start_error(dir.path()).await.contains(SEGMENT));
+
+    let running = Running::start_accepting_loss(dir.path()).await.unwrap();
+    assert_eq!(running.keys(), KEYS);
+    running.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restarts_reuse_the_wal_segment_and_the_state() {
+    let dir = tempfile::tempdir().unwrap();
+    let witness = dir.path().join("state/witness");
+
+    for number in 0..5 {
+        let running = Running::start(dir.path()).await.unwrap();
+        assert_eq!(witness.exists(), number > 0, "the state was rebuilt after a clean stop");
+        fs::write(&witness, "").unwrap();
+        running.put(number, 2000).await;
+        running.stop().await;
+    }
+    assert_eq!(files(&dir.path().join("log")), [dir.path().join(SEGMENT)]);
+
+    remove(dir.path(), &["state"]);
+    let running = Running::start(dir.path()).await.unwrap();
+    assert_eq!(running.keys(), 5);
+    running.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn second_store_on_the_same_directory_is_rejected() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = Running::start(dir.path()).await.unwrap();
+    let error = start_error(dir.path()).await;
+    running.stop().await;
+
+    assert!(error.contains("another store process"), "{error}");
+}
