@@ -56,7 +56,7 @@ END
 down() {
     for name in three two one; do
         if [ -e "/run/netns/lab-$name" ]; then
-            on "$name" "$ironclad" down --purge --data-dir "$lab/$name"
+            on "$name" "$ironclad" down --purge --force --delete-volumes --data-dir "$lab/$name"
             ip netns del "lab-$name"
         fi
     done

@@ -138,7 +138,7 @@ impl Cluster {
     /// # Errors
     /// With what the command printed.
     pub fn purge(&self) -> anyhow::Result<()> {
-        self.ironclad(&["down", "--purge"]).map(drop)
+        self.ironclad(&["down", "--purge", "--force", "--delete-volumes"]).map(drop)
     }
 
     /// What a command of `ironclad` prints for this cluster.
@@ -213,6 +213,20 @@ impl Cluster {
     /// When there is no log of it.
     pub fn printed(&self, pod: &serde_json::Value, container: &str) -> anyhow::Result<String> {
         printed(&self.dir().join("node/logs"), pod, container)
+    }
+}
+
+/// Checks that `result` is an error whose message contains `expected`.
+///
+/// # Errors
+/// Fails if `result` is a success, or a different error.
+pub fn expect_error<T: std::fmt::Debug>(
+    result: anyhow::Result<T>,
+    expected: &str,
+) -> anyhow::Result<()> {
+    match result {
+        Err(error) if format!("{error:#}").contains(expected) => Ok(()),
+        other => bail!("expected an error containing {expected:?}, got {other:?}"),
     }
 }
 

@@ -120,7 +120,7 @@ impl Drop for Joined {
         if std::thread::panicking() || std::env::var_os("IRONCLAD_TEST_LOG").is_some() {
             eprintln!("{}", log.unwrap_or_default());
         }
-        if let Err(error) = self.ironclad(&["down", "--purge"]) {
+        if let Err(error) = self.ironclad(&["down", "--purge", "--force", "--delete-volumes"]) {
             eprintln!("machine not left: {error:#}");
         }
     }

@@ -10,6 +10,7 @@ mod cgroup2;
 mod claims;
 mod confined;
 mod converge;
+mod data_dir;
 mod faults;
 mod foreign;
 mod helm;
@@ -18,6 +19,7 @@ mod kills;
 mod kubectl;
 mod lab_compose;
 mod machines;
+mod membership;
 mod modes;
 mod order;
 mod pods;
@@ -38,6 +40,8 @@ mod store_import;
 mod store_pages;
 mod store_repair;
 mod stories;
+mod streaming;
+mod subcommands;
 mod unreliable;
 mod workloads;
 
@@ -59,6 +63,7 @@ fn main() -> ExitCode {
         claims::trials(),
         confined::trials(),
         converge::trials(),
+        data_dir::trials(),
         faults::trials(),
         foreign::trials(),
         helm::trials(),
@@ -67,6 +72,7 @@ fn main() -> ExitCode {
         kubectl::trials(),
         lab_compose::trials(),
         machines::trials(),
+        membership::trials(),
         modes::trials(),
         order::trials(),
         pods::trials(),
@@ -87,6 +93,8 @@ fn main() -> ExitCode {
         store_pages::trials(),
         store_repair::trials(),
         stories::trials(),
+        streaming::trials(),
+        subcommands::trials(),
         unreliable::trials(),
         workloads::trials(),
     ];

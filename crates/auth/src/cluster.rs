@@ -20,6 +20,20 @@ pub enum ClusterError {
         /// Why.
         error: std::io::Error,
     },
+    /// The CA's certificate or key is missing from a directory that has been used before.
+    #[error(
+        "{0} is missing. A new CA would invalidate every certificate that the old one issued, so \
+         none was created. Restore the file from a backup or from another control-plane host."
+    )]
+    MissingCa(PathBuf),
+    /// `ca.crt` or `ca.key` in this directory cannot be parsed, or they are not a pair.
+    #[error("cannot load ca.crt and ca.key in {dir}: {error}. Restore both files from a backup.")]
+    InvalidCa {
+        /// The PKI directory.
+        dir: PathBuf,
+        /// What is wrong with the files.
+        error: PkiError,
+    },
     /// A certificate.
     #[error(transparent)]
     Pki(#[from] PkiError),
@@ -57,21 +71,22 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Opens `dir`, making it and its authority where they are missing. `now` is in Unix seconds.
+    /// Opens the PKI directory `dir`. Creates it, with a new CA, only if it has never been used.
+    /// `now` is in Unix seconds.
     ///
     /// # Errors
-    /// When a file cannot be read or written or holds something else.
+    /// Returns [`ClusterError::MissingCa`] or [`ClusterError::InvalidCa`] instead of replacing a CA,
+    /// and [`ClusterError::File`] if a file cannot be read or written.
     pub fn open(dir: &Path, now: i64) -> Result<Self, ClusterError> {
         fs::create_dir_all(dir).map_err(|e| at(dir, e))?;
         fs::set_permissions(dir, Permissions::from_mode(0o700)).map_err(|e| at(dir, e))?;
+
         let authority = match read_pair(dir, "ca")? {
-            Some(pair) => Authority::load(&pair)?,
-            None => {
-                let authority = Authority::generate("ironclad-ca", now)?;
-                write_pair(dir, "ca", authority.pair())?;
-                authority
-            }
+            Some(pair) => Authority::load(&pair)
+                .map_err(|error| ClusterError::InvalidCa { dir: dir.to_owned(), error })?,
+            None => create_ca(dir, now)?,
         };
+
         Ok(Self { dir: dir.to_owned(), authority, now })
     }
 
@@ -133,6 +148,31 @@ impl Cluster {
     }
 }
 
+/// Creates the CA in `dir`, unless there is any trace of an earlier one.
+fn create_ca(dir: &Path, now: i64) -> Result<Authority, ClusterError> {
+    let cert = dir.join("ca.crt");
+    let key = dir.join("ca.key");
+
+    // This file exists only while the two halves are written. It distinguishes a first start that
+    // was interrupted, whose key signed nothing, from a CA that lost its certificate.
+    let in_progress = dir.join("ca.creating");
+    let is_leftover = |path: &Path| path == key && in_progress.exists();
+
+    for entry in fs::read_dir(dir).map_err(|error| at(dir, error))? {
+        let path = entry.map_err(|error| at(dir, error))?.path();
+        let is_credential = path.extension().is_some_and(|kind| kind == "crt" || kind == "key");
+        if is_credential && !is_leftover(&path) {
+            return Err(ClusterError::MissingCa(if cert.exists() { key } else { cert }));
+        }
+    }
+
+    let authority = Authority::generate("ironclad-ca", now)?;
+    write_file(&in_progress, "")?;
+    write_pair(dir, "ca", authority.pair())?;
+    fs::remove_file(&in_progress).map_err(|error| at(&in_progress, error))?;
+    Ok(authority)
+}
+
 fn due(cert: &str) -> Option<i64> {
     life(cert).ok().map(|(from, until)| from + (until - from) / 10 * 7)
 }
@@ -181,7 +221,12 @@ pub fn write_file(path: &Path, text: &str) -> Result<(), ClusterError> {
             file.write_all(text.as_bytes())?;
             file.sync_all()
         })
-        .and_then(|()| fs::rename(&temporary, path));
+        .and_then(|()| fs::rename(&temporary, path))
+        .and_then(|()| {
+            // The rename is durable only once the directory is synced.
+            let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
+            fs::File::open(dir.unwrap_or(Path::new(".")))?.sync_all()
+        });
     result.map_err(|e| at(path, e))
 }
 
@@ -207,5 +252,46 @@ mod tests {
         assert!(life(&renewed.cert).unwrap().1 > 1_790_000_000 + 366 * 86_400);
         let mode = fs::metadata(first.path("ca.key")).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
+    }
+
+    #[test]
+    fn missing_ca_files_are_never_replaced() {
+        for missing in [&["ca.key"][..], &["ca.crt"], &["ca.crt", "ca.key"]] {
+            let dir = tempfile::tempdir().unwrap();
+            let cluster = Cluster::open(dir.path(), 1_790_000_000).unwrap();
+            cluster.pair("admin", &Subject::client("admin", None), false).unwrap();
+            for name in missing {
+                fs::remove_file(dir.path().join(name)).unwrap();
+            }
+
+            let error = Cluster::open(dir.path(), 1_790_000_000).unwrap_err();
+
+            assert!(error.to_string().contains(&format!("{} is missing", missing[0])), "{error}");
+            assert!(missing.iter().all(|name| !dir.path().join(name).exists()));
+        }
+    }
+
+    #[test]
+    fn key_of_another_ca_is_rejected() {
+        let dir = tempfile::tempdir().unwrap();
+        Cluster::open(dir.path(), 1_790_000_000).unwrap();
+        let other = Authority::generate("other", 1_790_000_000).unwrap();
+        write_file(&dir.path().join("ca.key"), &other.pair().key).unwrap();
+
+        let error = Cluster::open(dir.path(), 1_790_000_000).unwrap_err();
+
+        assert!(matches!(error, ClusterError::InvalidCa { .. }), "{error}");
+    }
+
+    #[test]
+    fn interrupted_ca_creation_is_repeated() {
+        let dir = tempfile::tempdir().unwrap();
+        for name in ["ca.creating", "ca.key"] {
+            fs::write(dir.path().join(name), "").unwrap();
+        }
+
+        Cluster::open(dir.path(), 1_790_000_000).unwrap();
+
+        assert!(!dir.path().join("ca.creating").exists());
     }
 }

@@ -29,6 +29,9 @@ pub enum PkiError {
     /// Text without the PEM block asked for.
     #[error("no usable PEM block: {0}")]
     Pem(String),
+    /// A private key that is not the one the certificate was issued for.
+    #[error("the private key does not match the certificate")]
+    KeyMismatch,
 }
 
 /// A certificate and its key as PEM text.
@@ -94,9 +97,18 @@ impl Authority {
     /// Reads an authority from PEM text.
     ///
     /// # Errors
-    /// When the text holds no certificate or no key.
+    /// Fails if the certificate or key cannot be parsed, or if they are not a pair.
     pub fn load(pair: &Pair) -> Result<Self, PkiError> {
         let key = KeyPair::from_pem(&pair.key)?;
+
+        let der = CertificateDer::from_pem_slice(pair.cert.as_bytes())
+            .map_err(|error| PkiError::Pem(error.to_string()))?;
+        let (_, certificate) = x509_parser::parse_x509_certificate(&der)
+            .map_err(|error| PkiError::Pem(error.to_string()))?;
+        if *certificate.public_key().subject_public_key.data != *key.public_key_raw() {
+            return Err(PkiError::KeyMismatch);
+        }
+
         let issuer = Issuer::from_ca_cert_pem(&pair.cert, key)?;
         Ok(Self { pair: pair.clone(), issuer })
     }

@@ -56,6 +56,7 @@ pub(crate) async fn run(
     let listener = daemon::serve::bind(&config.listen, true).await?;
     board.starting("store");
     let store = store(args, open, initial, layout, &ctx).await?;
+    crate::identity::verify(layout, store.clone(), &ctx).await?;
     board.running("store");
     board.starting("API server");
     let agents = LocalAgents::default();
@@ -256,6 +257,7 @@ async fn store(
     let store = ::store::open(&config, ctx).await.context("open the store")?;
     let channel = daemon::channel::in_memory(store.routes(), ());
     if let Some(own) = open {
+        ctx.tasks.job(crate::leave::record_members(store.clone(), layout.clone(), ctx.clone()));
         ::store::serve(&store, &config.client, ctx).await.context("open the store to others")?;
         if initial.is_some() {
             members::promote(channel.clone(), layout, own, ctx).await?;
@@ -295,7 +297,7 @@ fn control_plane(
     let (ca, pod_cidr) = (ca.to_owned(), args.pod_cidr.clone());
     let pools = args.load_balancer_pools.clone();
     let file = |name: &str| layout.pki().join(name).display().to_string();
-    let local_path = layout.dir().join("local-path").display().to_string();
+    let local_path = layout.dir().join(crate::layout::LOCAL_PATH_DIRECTORY).display().to_string();
     let signing = controller_manager::Signing { cert: file("ca.crt"), key: file("ca.key") };
     supervise("controller-manager", board, ctx, move |inner| {
         let config = controller_manager::Config {

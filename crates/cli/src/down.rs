@@ -1,48 +1,96 @@
-//! `ironclad down`: stops the cluster of a data directory; with `--purge` nothing of it is left.
+//! `ironclad down`: stops the cluster on this host, and with `--purge` deletes its data.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
+use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 
 use crate::layout::Layout;
+use crate::ownership::{MARKER_FILE, Marker};
+use crate::{install, leave, purge};
 
-/// How long the process may take to end by itself.
+/// How long the process may take to exit after SIGTERM.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Arguments of `down`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Where the cluster keeps everything [default: /var/lib/ironclad for root]
+    /// Data directory of the cluster [default: /var/lib/ironclad for root]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Also stop its containers and remove its data, mounts, interfaces and rules
+    /// Also leave the control plane, stop all pods, and delete the cluster's data, mounts,
+    /// interfaces and nftables rules
     #[arg(long)]
     purge: bool,
+    #[command(flatten)]
+    purge_options: purge::Options,
 }
 
 /// Runs the command.
 pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
     let layout = Layout::new(args.data_dir.as_deref());
-    match layout.running() {
-        None => crate::say!("No cluster runs from {}.", layout.dir().display()),
-        Some(pid) => {
-            kill(pid, Signal::SIGTERM).with_context(|| format!("stop process {pid}"))?;
-            let steps = STOP_TIMEOUT.as_millis() / 50;
-            let gone = (0..steps).any(|_| {
-                std::thread::sleep(Duration::from_millis(50));
-                layout.running().is_none()
-            });
-            if !gone {
-                bail!("process {pid} has not ended after {STOP_TIMEOUT:?}");
-            }
-            crate::say!("Stopped the cluster (process {pid}).");
-        }
-    }
     if args.purge {
-        crate::node::purge(&layout)?;
-        crate::say!("Removed {}.", layout.dir().display());
+        return stop_and_purge(&layout, args.purge_options);
+    }
+
+    match layout.running() {
+        Some(pid) => stop(&layout, pid)?,
+        None => say!("No cluster runs from {}.", layout.dir().display()),
     }
     Ok(())
+}
+
+fn stop_and_purge(layout: &Layout, options: purge::Options) -> anyhow::Result<()> {
+    let dir = layout.dir().display();
+
+    let Some(marker) = Marker::find(layout.dir())? else {
+        let is_empty = match layout.dir().read_dir() {
+            Ok(mut entries) => entries.next().is_none(),
+            Err(_) => !layout.dir().exists(),
+        };
+        ensure!(
+            is_empty,
+            "{dir} is not an Ironclad data directory: it has no {MARKER_FILE} file. Nothing was \
+             deleted. Check --data-dir."
+        );
+        say!("Nothing to purge in {dir}.");
+        return Ok(());
+    };
+
+    ensure!(
+        !install::is_managed_by_systemd(layout),
+        "the cluster in {dir} runs as systemd services, which would restart it. Use 'ironclad \
+         uninstall --purge' instead."
+    );
+
+    // Leave while still running: the removal may need this member's vote.
+    leave::leave_control_plane(layout, options.force)?;
+    if let Some(pid) = layout.running() {
+        stop(layout, pid)?;
+    }
+
+    purge::run(layout, &marker, options)
+}
+
+/// Sends SIGTERM to the cluster's process and waits until it has exited.
+fn stop(layout: &Layout, pid: Pid) -> anyhow::Result<()> {
+    match kill(pid, Signal::SIGTERM) {
+        // A member that has just left the control plane exits by itself.
+        Ok(()) | Err(Errno::ESRCH) => {}
+        Err(error) => return Err(error).context(format!("cannot stop process {pid}")),
+    }
+
+    for _ in 0..STOP_TIMEOUT.as_millis() / POLL_INTERVAL.as_millis() {
+        std::thread::sleep(POLL_INTERVAL);
+        if layout.running().is_none() {
+            say!("Stopped the cluster (process {pid}).");
+            return Ok(());
+        }
+    }
+
+    bail!("process {pid} did not exit within {STOP_TIMEOUT:?}. See {}", layout.log().display())
 }

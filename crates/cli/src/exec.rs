@@ -133,9 +133,17 @@ async fn run(args: &Common, command: Option<&Vec<String>>) -> anyhow::Result<Exi
         ctx.tasks.job(pass_size(send.clone()));
     }
     // Kept open, since the end of the messages is the end of the session.
-    let code = show(outputs).await;
+    let code = show(outputs).await?;
     drop(send);
-    code
+
+    match (code, command) {
+        (None, Some(_)) => bail!("the session ended without an exit code; output may be missing"),
+        (None | Some(0), _) => Ok(ExitCode::SUCCESS),
+        (Some(code), _) => {
+            eprintln!("command terminated with exit code {code}");
+            Ok(ExitCode::from(u8::try_from(code).unwrap_or(1)))
+        }
+    }
 }
 
 fn message(input: Input) -> ExecInput {
@@ -172,7 +180,8 @@ async fn pass_size(send: mpsc::Sender<ExecInput>) {
     }
 }
 
-async fn show(mut outputs: tonic::Streaming<ExecOutput>) -> anyhow::Result<ExitCode> {
+/// Copies the session's output to stdout and stderr, and returns the exit code if one arrives.
+async fn show(mut outputs: tonic::Streaming<ExecOutput>) -> anyhow::Result<Option<i32>> {
     let (mut stdout, mut stderr) = (tokio::io::stdout(), tokio::io::stderr());
     while let Some(output) = outputs.message().await.map_err(client::Error::from)? {
         match output.output {
@@ -184,12 +193,9 @@ async fn show(mut outputs: tonic::Streaming<ExecOutput>) -> anyhow::Result<ExitC
                 stderr.write_all(&data).await?;
                 stderr.flush().await?;
             }
-            Some(Output::ExitCode(0)) | None => {}
-            Some(Output::ExitCode(code)) => {
-                eprintln!("command terminated with exit code {code}");
-                return Ok(ExitCode::from(u8::try_from(code).unwrap_or(1)));
-            }
+            Some(Output::ExitCode(code)) => return Ok(Some(code)),
+            None => {}
         }
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(None)
 }

@@ -12,11 +12,13 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
 
+use crate::identity::{self, StoreLocation};
 use crate::join::Invitation;
 use crate::layout::Layout;
 use crate::member::Member;
 use crate::node::{self, IMAGES};
-use crate::{address, join, status, target};
+use crate::ownership::Marker;
+use crate::{address, join, leave, purge, status, target};
 
 const PROGRAMS: &str = "/usr/bin";
 const SETTINGS: &str = "/etc/ironclad";
@@ -72,9 +74,11 @@ pub(crate) struct Args {
 /// Arguments of `uninstall`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Remove {
-    /// Also end the containers and remove settings, certificates and data
+    /// Also leave the control plane, stop all pods, and delete configuration, certificates and data
     #[arg(long)]
     purge: bool,
+    #[command(flatten)]
+    purge_options: purge::Options,
     #[command(flatten)]
     place: Place,
 }
@@ -223,6 +227,12 @@ pub(crate) fn is_installed(layout: &Layout) -> bool {
     layout.dir() == Path::new(DATA) && Path::new(&unit("ironclad-node-agent")).exists()
 }
 
+/// Returns whether systemd runs this data directory, as one service or as one for each daemon.
+pub(crate) fn is_managed_by_systemd(layout: &Layout) -> bool {
+    let has_single_unit = layout.dir() == Path::new(DATA) && Path::new(&unit("ironclad")).exists();
+    has_single_unit || is_installed(layout)
+}
+
 /// What all services of a machine use.
 fn shared() -> anyhow::Result<Vec<File>> {
     let images = PathBuf::from(node::images_dir());
@@ -334,9 +344,21 @@ fn apart(args: &Args, layout: &Layout) -> anyhow::Result<()> {
     let open = known(control_plane::PEER_LISTEN).is_some()
         || layout.member().exists()
         || !place.at(&DAEMONS[0].settings_file()).exists();
+
+    if !place.dry_run {
+        // The store's configuration file may name another directory, which the store checks itself.
+        let has_default_store = place
+            .settings::<store::Config>("store")
+            .is_ok_and(|store| Path::new(&store.data_dir) == Path::new(DATA).join("store"));
+        let location =
+            if open && has_default_store { StoreLocation::Local } else { StoreLocation::External };
+        identity::check_local_state(layout, location)?;
+        layout.prepare()?;
+    }
+
     let mut more = Vec::new();
     if open && !place.dry_run {
-        std::fs::create_dir_all(place.at(SETTINGS).join("pki"))
+        daemon::private_files::create_dir(&place.at(SETTINGS).join("pki"))
             .context("create the directory of certificates")?;
         more = control_plane::variables(layout, first)?;
     }
@@ -458,6 +480,13 @@ fn environment(before: &str, node: &str, own: &[IpAddr], more: &[(String, String
 /// Runs `uninstall`.
 pub(crate) fn uninstall(args: &Remove) -> anyhow::Result<()> {
     let place = &args.place;
+    let layout = place.layout();
+
+    // Leave while the store is still running: the removal may need its vote.
+    if args.purge && place.is_live() {
+        leave::leave_control_plane(&layout, args.purge_options.force)?;
+    }
+
     let names = DAEMONS.iter().map(Daemon::service).chain(["ironclad".to_owned()]);
     let mut files = vec![format!("{UNITS}/ironclad-.service.d"), IMAGES.to_owned()];
     files.push(format!("{UNITS}/ironclad-node-agent.service.d"));
@@ -474,25 +503,36 @@ pub(crate) fn uninstall(args: &Remove) -> anyhow::Result<()> {
         }
         files.push(format!("{PROGRAMS}/{name}"));
     }
-    let layout = place.layout();
-    if args.purge && place.root.is_none() && !place.dry_run {
-        node::purge(&layout)?;
-    }
+
     if args.purge {
-        files.extend([SETTINGS, DATA, LOGS].map(str::to_owned));
+        purge_data(place, &layout, args.purge_options)?;
+
+        files.extend(DAEMONS.iter().map(Daemon::settings_file));
+        files.extend([ENVIRONMENT, OWED, LOGS].map(str::to_owned));
+        files.push(format!("{SETTINGS}/pki"));
     }
+
     for file in files.iter().map(|file| place.at(file)).filter(|file| file.exists()) {
         if place.dry_run {
             say!("would remove {}", file.display());
             continue;
         }
-        let removed = if file.is_dir() {
-            std::fs::remove_dir_all(&file)
-        } else {
-            std::fs::remove_file(&file)
-        };
-        removed.with_context(|| format!("remove {}", file.display()))?;
+
+        let mount_points = daemon::mounts::remove_tree(&file)
+            .with_context(|| format!("cannot delete {}", file.display()))?;
+        for mount_point in mount_points {
+            say!("Kept {} (mount point).", mount_point.display());
+        }
     }
+
+    let settings = place.at(SETTINGS);
+    if args.purge && !place.dry_run {
+        purge::remove_if_empty(&settings).with_context(|| format!("cannot delete {SETTINGS}"))?;
+        if settings.exists() {
+            say!("Kept {}, which has files that Ironclad did not create.", settings.display());
+        }
+    }
+
     if place.root.is_none() {
         place.systemctl(&["daemon-reload"])?;
     }
@@ -500,6 +540,22 @@ pub(crate) fn uninstall(args: &Remove) -> anyhow::Result<()> {
         say!("{SETTINGS}, {DATA} and containers are still there: --purge removes them");
     }
     Ok(())
+}
+
+/// Purges the data directory of an installation, if it has one.
+fn purge_data(place: &Place, layout: &Layout, options: purge::Options) -> anyhow::Result<()> {
+    let Some(marker) = Marker::find(layout.dir())? else {
+        return Ok(());
+    };
+
+    if place.dry_run {
+        say!("would delete the cluster's data in {}", layout.dir().display());
+        Ok(())
+    } else if place.is_live() {
+        purge::run(layout, &marker, options)
+    } else {
+        purge::delete_files(layout, &marker, options)
+    }
 }
 
 #[cfg(test)]

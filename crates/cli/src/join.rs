@@ -1,6 +1,7 @@
 //! `ironclad join`: makes this machine a node of a cluster that runs elsewhere, or one more of its control plane.
 
 use std::net::IpAddr;
+use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -13,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::board::{Board, NodeLine};
 use crate::cluster::{INFO, INFO_NAMESPACE, POD_CIDR, POOLS, SERVICE_CIDR};
+use crate::identity::{self, StoreLocation};
 use crate::layout::Layout;
 use crate::member::{Member, Place};
 use crate::node::{self, Hub, Node, PROXY};
@@ -22,15 +24,22 @@ use crate::{address, cluster, members, process, servers, status, up};
 /// Where API servers listen.
 pub(crate) const API_PORT: u16 = 6443;
 
+/// The environment variable that may hold the join token.
+const TOKEN_VARIABLE: &str = "IRONCLAD_TOKEN";
+
 /// What lets a machine in, as `ironclad token create` prints it.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Invitation {
     /// An API server of the cluster
-    #[arg(long, value_name = "HOST:PORT", requires = "token", requires = "ca_hash")]
+    #[arg(long, value_name = "HOST:PORT", requires = "ca_hash")]
     pub(crate) server: Option<String>,
-    /// The token that lets this machine in
+    /// Join token. Other local users can see it until the host has joined; prefer --token-file or
+    /// the IRONCLAD_TOKEN environment variable
     #[arg(long)]
     token: Option<String>,
+    /// Read the join token from this file
+    #[arg(long, value_name = "FILE", conflicts_with = "token")]
+    token_file: Option<PathBuf>,
     /// Fingerprint of the cluster's authority
     #[arg(long, value_name = "sha256:…")]
     ca_hash: Option<String>,
@@ -40,6 +49,47 @@ pub(crate) struct Invitation {
     /// Name of this node [default: the machine's]
     #[arg(long, value_name = "NAME")]
     pub(crate) node_name: Option<String>,
+}
+
+impl Invitation {
+    /// Returns the join token from `--token`, `--token-file` or the environment, in that order.
+    fn token(&self) -> anyhow::Result<String> {
+        let token = match (&self.token, &self.token_file) {
+            (Some(token), _) => token.clone(),
+            (None, Some(path)) => std::fs::read_to_string(path)
+                .with_context(|| format!("cannot read the join token from {}", path.display()))?,
+            (None, None) => std::env::var(TOKEN_VARIABLE).unwrap_or_default(),
+        };
+
+        let token = token.trim();
+        if token.is_empty() {
+            bail!(
+                "no join token was given. Pass --token or --token-file, or set {TOKEN_VARIABLE}. \
+                 'ironclad token create' on a control-plane host prints one."
+            );
+        }
+        Ok(token.to_owned())
+    }
+
+    /// Replaces this process with one that has no token in its command line or environment.
+    ///
+    /// Any local user can read a command line, and containerd would inherit the environment. Returns
+    /// `Ok` only if there was nothing to remove.
+    fn restart_without_token(&self) -> anyhow::Result<()> {
+        let has_token = self.token.is_some()
+            || self.token_file.is_some()
+            || std::env::var_os(TOKEN_VARIABLE).is_some();
+        if !has_token {
+            return Ok(());
+        }
+
+        let options = ["--token", "--token-file", "--server", "--ca-hash"];
+        let mut arguments = process::without_options(std::env::args_os().skip(1), &options);
+        arguments.retain(|argument| argument != "--control-plane");
+
+        let error = process::self_command().args(arguments).env_remove(TOKEN_VARIABLE).exec();
+        Err(error).context("cannot restart without the join token")
+    }
 }
 
 /// Arguments of `join`.
@@ -83,6 +133,13 @@ pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
             Member::open(&layout)?.context("this machine has not joined")?
         }
     };
+    args.invitation.restart_without_token()?;
+
+    if member.place.initial_cluster.is_some() {
+        identity::check_local_state(&layout, StoreLocation::Local)?;
+    }
+    layout.prepare()?;
+
     let member = Arc::new(member);
     if args.detach {
         process::detach(&layout, ready(&member, &layout))?;
@@ -110,17 +167,18 @@ fn server(text: &str) -> anyhow::Result<(String, u16)> {
 
 /// Gets this machine its certificates.
 pub(crate) fn enroll(args: &Invitation, layout: &Layout) -> anyhow::Result<()> {
-    let (Some(given), Some(token), Some(hash)) = (&args.server, &args.token, &args.ca_hash) else {
+    let (Some(given), Some(hash)) = (&args.server, &args.ca_hash) else {
         bail!(
             "{} has not joined a cluster: on the cluster's first machine, `ironclad token create` prints how it does",
             layout.dir().display()
         );
     };
     // Not its keys: they are there as well when joining a control plane has failed half-way.
-    if layout.kubeconfig().exists() {
+    if layout.kubeconfig().exists() || store::has_data(&layout.store()) {
         bail!("a cluster of its own is in {}: give another --data-dir", layout.dir().display());
     }
-    let (token, key) = crate::token::split(token);
+    let token = args.token()?;
+    let (token, key) = crate::token::split(&token);
     let (host, port) = server(given)?;
     let ca = auth::pin::authority(&host, port, hash)
         .with_context(|| format!("{host}:{port} is not the cluster that the fingerprint is of"))?;
@@ -152,6 +210,8 @@ pub(crate) fn enroll(args: &Invitation, layout: &Layout) -> anyhow::Result<()> {
             load_balancer_pools: pools.map(ToOwned::to_owned).collect(),
             initial_cluster: None,
         };
+
+        layout.prepare()?;
         if !args.control_plane {
             return Member::enroll(layout, place, &ca, channel, &ctx).await;
         }

@@ -2,7 +2,13 @@
 
 use std::path::{Path, PathBuf};
 
+use anyhow::Context as _;
+
 use crate::address;
+use crate::ownership::{self, Marker};
+
+/// The directory, inside the data directory, that holds local-path volumes.
+pub(crate) const LOCAL_PATH_DIRECTORY: &str = "local-path";
 
 /// A cluster's data directory.
 #[derive(Debug, Clone)]
@@ -11,16 +17,31 @@ pub(crate) struct Layout(PathBuf);
 impl Layout {
     /// The directory given, or the usual one: /var/lib/ironclad for root, else below the home directory.
     pub(crate) fn new(given: Option<&Path>) -> Self {
-        if let Some(given) = given {
+        let dir = match given {
             // Daemons and containerd are told absolute paths.
-            let absolute = std::path::absolute(given).unwrap_or_else(|_| given.to_owned());
-            return Self(absolute);
+            Some(given) => std::path::absolute(given).unwrap_or_else(|_| given.to_owned()),
+            None if nix::unistd::geteuid().is_root() => "/var/lib/ironclad".into(),
+            None => {
+                let home = std::env::home_dir().unwrap_or_else(|| "/tmp".into());
+                home.join(".local/share/ironclad")
+            }
+        };
+
+        // Prefer the path that the cluster was created with, if it still leads to this directory.
+        let original = Marker::read(&dir).ok().flatten().map(|marker| marker.path);
+        let is_same = |original: &PathBuf| original.canonicalize().ok() == dir.canonicalize().ok();
+        Self(original.filter(is_same).unwrap_or(dir))
+    }
+
+    /// Creates and marks the data directory, and makes existing credentials and logs private.
+    pub(crate) fn prepare(&self) -> anyhow::Result<()> {
+        ownership::claim(&self.0)?;
+
+        for path in [self.pki(), self.kubeconfig(), self.member(), self.log()] {
+            daemon::private_files::restrict_tree(&path)
+                .with_context(|| format!("cannot restrict the mode of {}", path.display()))?;
         }
-        if nix::unistd::geteuid().is_root() {
-            return Self("/var/lib/ironclad".into());
-        }
-        let home = std::env::home_dir().unwrap_or_else(|| "/tmp".into());
-        Self(home.join(".local/share/ironclad"))
+        Ok(())
     }
 
     pub(crate) fn dir(&self) -> &Path {
@@ -47,6 +68,16 @@ impl Layout {
     /// Certificates and keys of the store's members.
     pub(crate) fn store_pki(&self) -> PathBuf {
         self.pki().join("store")
+    }
+
+    /// The file beside the PKI that holds the cluster's ID.
+    pub(crate) fn cluster_id(&self) -> PathBuf {
+        self.pki().join("cluster-id")
+    }
+
+    /// The addresses of the store's members, one per line. Empty if this host is the only member.
+    pub(crate) fn store_members(&self) -> PathBuf {
+        self.0.join("store-members")
     }
 
     /// The node agent's files, containerd's among them.

@@ -24,11 +24,13 @@ mod describe;
 mod down;
 mod exec;
 mod get;
+mod identity;
 mod image;
 mod install;
 mod join;
 mod kubeconfig;
 mod layout;
+mod leave;
 mod logs;
 mod manifests;
 mod member;
@@ -36,7 +38,9 @@ mod members;
 mod node;
 mod nodes;
 mod overview;
+mod ownership;
 mod process;
+mod purge;
 mod rollout;
 mod servers;
 mod simulate;
@@ -86,7 +90,7 @@ enum Command {
     /// Keep the tokens by which machines join
     #[command(subcommand)]
     Token(token::Token),
-    /// Stop it, and with --purge remove every trace
+    /// Stop the cluster on this host; --purge also deletes its data
     Down(down::Args),
     /// Show how it is
     Status(status::Args),
@@ -185,6 +189,9 @@ fn complain(error: &anyhow::Error) {
 }
 
 fn main() -> ExitCode {
+    daemon::private_files::tighten_umask();
+    process::restore_name();
+
     let done = |result: anyhow::Result<()>| result.map(|()| ExitCode::SUCCESS);
     let result = match Cli::parse().command {
         Command::Up(args) => done(up::main(args)),
@@ -213,7 +220,7 @@ fn main() -> ExitCode {
     };
     result.unwrap_or_else(|error| {
         complain(&error);
-        ExitCode::FAILURE
+        daemon::exit_code(&error)
     })
 }
 

@@ -89,7 +89,7 @@ impl Member {
         ctx: &Context,
     ) -> anyhow::Result<()> {
         let member = Self::new(layout, place);
-        std::fs::create_dir_all(&member.pki)
+        daemon::private_files::create_dir(&member.pki)
             .with_context(|| format!("create {}", member.pki.display()))?;
         write_file(&member.pki.join("ca.crt"), ca)?;
         let name = &member.place.node;

@@ -270,6 +270,11 @@ pub(crate) async fn all(layout: &Layout) -> anyhow::Result<Vec<Member>> {
     Ok(members)
 }
 
+/// Returns the address of this host's member, or `None` if its store was never open to others.
+pub(crate) fn own_address(layout: &Layout) -> Option<String> {
+    std::fs::read_to_string(layout.store_pki().join(OWN_ADDRESS)).ok()
+}
+
 /// The address of the member on this machine, or of another if that is away.
 fn nearest(layout: &Layout) -> anyhow::Result<String> {
     let path = layout.store_pki().join(OWN_ADDRESS);
@@ -281,7 +286,7 @@ fn nearest(layout: &Layout) -> anyhow::Result<String> {
 }
 
 /// The host of `https://host:port`.
-fn host(url: &str) -> &str {
+pub(crate) fn host(url: &str) -> &str {
     let host = url.trim_start_matches("https://").rsplit_once(':').map_or("", |(host, _)| host);
     host.trim_start_matches('[').trim_end_matches(']')
 }

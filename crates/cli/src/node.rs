@@ -280,20 +280,17 @@ pub(crate) fn agent_of(layout: &Layout) -> node_agent::Config {
     }
 }
 
-/// Removes what stopped daemons have left behind: containers, rules, routes, files.
-pub(crate) fn purge(layout: &Layout) -> anyhow::Result<()> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    if layout.node().exists() {
-        let config = agent_of(layout);
+/// Removes what a stopped node left on the host: containers, mounts, nftables rules and routes.
+pub(crate) fn release_host(layout: &Layout) -> anyhow::Result<()> {
+    // The rules may be another cluster's if no node ever ran from this directory.
+    if !["network", "containerd", "pods"].iter().any(|name| layout.node().join(name).exists()) {
+        return Ok(());
+    }
+
+    crate::target::block(async {
         let ctx = Context::new(tokio_util::sync::CancellationToken::new());
-        runtime.block_on(proxy::mode::cleanup(&ctx)).context("remove what served Services")?;
-        runtime.block_on(undo(layout, &ctx)).context("remove routes and addresses")?;
-        // Last, since it removes what the lines above have read.
-        runtime.block_on(node_agent::purge(&config)).context("stop the node's containers")?;
-    }
-    match std::fs::remove_dir_all(layout.dir()) {
-        Ok(()) => Ok(()),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(error).with_context(|| format!("remove {}", layout.dir().display())),
-    }
+        proxy::mode::cleanup(&ctx).await.context("cannot remove the proxy's rules")?;
+        undo(layout, &ctx).await.context("cannot remove routes and addresses")?;
+        node_agent::release_host(&agent_of(layout)).await.context("cannot remove the node's pods")
+    })
 }

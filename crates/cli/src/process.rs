@@ -1,5 +1,6 @@
 //! The process that runs daemons of a data directory: in the foreground or behind, each started again when it ends.
 
+use std::ffi::OsString;
 use std::io::IsTerminal as _;
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
@@ -8,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use daemon::telemetry::{Format, Log};
-use daemon::{Backoff, Context};
+use daemon::{Backoff, Context, PermanentError};
 use tokio_util::sync::CancellationToken;
 
 use crate::board::Board;
@@ -73,6 +74,7 @@ where
         let waited = std::env::var(WAITED).ok().and_then(|text| text.parse::<u64>().ok());
         let waited = if ctx.health.has_started() { Some(0) } else { waited };
         match (ended, waited) {
+            (Err(error), _) if PermanentError::is_cause_of(&error) => Err(error),
             (Err(error), Some(waited)) if !told.is_cancelled() => again(error, waited).await,
             (ended, _) => ended,
         }
@@ -114,9 +116,47 @@ async fn again(error: anyhow::Error, waited: u64) -> anyhow::Result<()> {
         () = daemon::signalled() => return Err(error),
         () = tokio::time::sleep(daemon::jitter(Duration::from_secs(wait))) => {}
     }
-    let mut own = Command::new(std::env::current_exe()?);
+    let mut own = self_command();
     own.args(std::env::args_os().skip(1)).env(WAITED, wait.to_string());
     Err(own.exec()).context("start again")
+}
+
+/// Returns a command that runs this very binary, without arguments.
+///
+/// The binary's file may have been replaced or deleted since the process started. `/proc/self/exe`
+/// still leads to the running version, so a restart is never an unplanned upgrade.
+pub(crate) fn self_command() -> Command {
+    let mut command = Command::new("/proc/self/exe");
+    command.arg0(std::env::args_os().next().unwrap_or_else(|| "ironclad".into()));
+    command
+}
+
+/// Restores the name that `ps` shows, which is "exe" in a process started by [`self_command`].
+///
+/// Call this before starting any thread, because threads inherit the name.
+pub(crate) fn restore_name() {
+    if nix::sys::prctl::get_name().is_ok_and(|name| name.as_c_str() == c"exe") {
+        let _cosmetic = nix::sys::prctl::set_name(c"ironclad");
+    }
+}
+
+/// Returns `arguments` without the given options, in either form: `--name value` or `--name=value`.
+pub(crate) fn without_options(
+    mut arguments: impl Iterator<Item = OsString>,
+    options: &[&str],
+) -> Vec<OsString> {
+    let mut kept = Vec::new();
+
+    while let Some(argument) = arguments.next() {
+        let text = argument.to_string_lossy();
+        match text.split_once('=') {
+            Some((name, _value)) if options.contains(&name) => {}
+            None if options.contains(&&*text) => drop(arguments.next()),
+            _ => kept.push(argument),
+        }
+    }
+
+    kept
 }
 
 /// Starts ourselves again in a session of our own, without --detach, and returns when `ready` does.
@@ -124,13 +164,10 @@ pub(crate) fn detach(
     layout: &Layout,
     ready: impl Future<Output = anyhow::Result<()>>,
 ) -> anyhow::Result<()> {
-    let log = std::fs::OpenOptions::new()
-        .create(true)
-        .append(true)
-        .open(layout.log())
+    let log = daemon::private_files::append(&layout.log())
         .with_context(|| format!("open {}", layout.log().display()))?;
     let own = std::env::args_os().skip(1).filter(|arg| arg != "--detach");
-    let mut command = Command::new(std::env::current_exe()?);
+    let mut command = self_command();
     command.args(own).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
     // A group of its own: what stops our terminal does not stop the daemons.
     command.process_group(0);

@@ -37,7 +37,7 @@ pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let client = Client::new(own_channel(&layout)?, "ironclad");
-        let (server, _) = kubeconfig::read(&layout.kubeconfig())?;
+        let server = kubeconfig::read_admin(&layout.kubeconfig())?.server;
         let (nodes, _) = client.list::<Node>(&Scope::default()).await?;
         let (pods, _) = client.list::<Pod>(&Scope::default()).await?;
         crate::say!("process     {process}");

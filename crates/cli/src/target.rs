@@ -12,6 +12,7 @@ use wire::apiserver::ResourceKind;
 use wire::apiserver::node_client::NodeClient;
 use wire::apiserver::placement_client::PlacementClient;
 
+use crate::kubeconfig::Connection;
 use crate::layout::Layout;
 use crate::member::Member;
 use crate::{kubeconfig, servers};
@@ -25,12 +26,12 @@ pub(crate) struct Target {
     /// Where the cluster keeps everything [default: /var/lib/ironclad for root]
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
-    /// The namespace
-    #[arg(long, short, default_value = "default")]
-    pub(crate) namespace: String,
+    /// Namespace [default: that of the kubeconfig's current context, or "default"]
+    #[arg(long, short)]
+    pub(crate) namespace: Option<String>,
 }
 
-/// A connection as the cluster's administrator.
+/// A connection that uses the kubeconfig's current context.
 #[derive(Debug)]
 pub(crate) struct Session {
     pub(crate) client: Client,
@@ -52,16 +53,16 @@ pub(crate) fn block<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow:
 
 /// A way to the API of a data directory's cluster: to this machine's server, or to another if that is away.
 pub(crate) fn channel(layout: &Layout) -> anyhow::Result<Channel> {
-    connect(layout, servers::known(layout))
+    connect(&kubeconfig::read_admin(&kubeconfig_path(layout)?)?, servers::known(layout))
 }
 
 /// The same to this machine's server alone, to see how it is.
 pub(crate) fn own_channel(layout: &Layout) -> anyhow::Result<Channel> {
-    connect(layout, Vec::new())
+    connect(&kubeconfig::read_admin(&kubeconfig_path(layout)?)?, Vec::new())
 }
 
-fn connect(layout: &Layout, mut urls: Vec<String>) -> anyhow::Result<Channel> {
-    daemon::tls::install_provider();
+/// Returns the path of the data directory's kubeconfig, or explains why there is none.
+fn kubeconfig_path(layout: &Layout) -> anyhow::Result<PathBuf> {
     if !layout.kubeconfig().exists() {
         let dir = layout.dir().display();
         bail!(match Member::open(layout)? {
@@ -74,13 +75,24 @@ fn connect(layout: &Layout, mut urls: Vec<String>) -> anyhow::Result<Channel> {
             ),
         });
     }
-    let (server, tls) = kubeconfig::read(&layout.kubeconfig())?;
-    if urls.len() < 2 {
-        return daemon::channel::connect(&server, Some(&tls));
+    Ok(layout.kubeconfig())
+}
+
+/// Connects to the connection's server, or to one of this cluster's `known_servers` if it is down.
+fn connect(connection: &Connection, known_servers: Vec<String>) -> anyhow::Result<Channel> {
+    daemon::tls::install_provider();
+
+    let mut urls = vec![connection.server.clone()];
+    if connection.is_own_cluster && known_servers.len() > 1 {
+        urls.extend(known_servers);
+        servers::reachable_first(&mut urls);
     }
-    urls.insert(0, server);
-    servers::reachable_first(&mut urls);
-    daemon::channel::connect(&urls.join(","), Some(&tls))
+
+    let channel = daemon::channel::connect(&urls.join(","), Some(&connection.tls))?;
+    match &connection.token {
+        Some(token) => daemon::channel::bearing(channel, token),
+        None => Ok(channel),
+    }
 }
 
 /// The form in which the client names a kind.
@@ -109,10 +121,14 @@ pub(crate) fn items<'a>(value: &'a Value, path: &[&str]) -> &'a [Value] {
 
 impl Session {
     pub(crate) fn open(target: &Target) -> anyhow::Result<Self> {
-        let channel = channel(&Layout::new(target.data_dir.as_deref()))?;
+        let layout = Layout::new(target.data_dir.as_deref());
+        let connection = kubeconfig::read_current_context(&kubeconfig_path(&layout)?)?;
+        let channel = connect(&connection, servers::known(&layout))?;
+        let namespace = target.namespace.clone().or(connection.namespace);
+
         Ok(Self {
             client: Client::new(channel.clone(), "ironclad"),
-            namespace: target.namespace.clone(),
+            namespace: namespace.unwrap_or_else(|| "default".to_owned()),
             channel,
             kinds: RwLock::default(),
         })

@@ -71,7 +71,7 @@ pub(crate) struct Remove {
 pub(crate) fn main(command: &Token) -> anyhow::Result<()> {
     match command {
         Token::Create(args) => block(create(args)),
-        Token::List(args) => block(list(&Session::open(&args.target)?.client)),
+        Token::List(args) => block(async { list(&Session::open(&args.target)?.client).await }),
         Token::Delete(args) => block(async {
             let client = Session::open(&args.target)?.client;
             for token in &args.tokens {
@@ -122,7 +122,7 @@ async fn create(args: &Create) -> anyhow::Result<()> {
     let info = client.get::<ConfigMap>(INFO_NAMESPACE, INFO).await;
     let info = info.context("ask for cluster-info, which `ironclad install` writes here")?;
     let kubeconfig = info.data.and_then(|mut data| data.remove("kubeconfig")).unwrap_or_default();
-    let (server, ca) = kubeconfig::place(&kubeconfig)?;
+    let (server, ca) = kubeconfig::parse_cluster_info(&kubeconfig)?;
     let hash = auth::pin::fingerprint(&ca)?;
     let more = if args.control_plane { " --control-plane" } else { "" };
     crate::say!("ironclad join --server {server} --token {printed} --ca-hash {hash}{more}");
@@ -178,8 +178,11 @@ impl Keys {
 
     /// Writes them to where the control plane looks for them, with the authority that they belong to.
     pub(crate) fn write(&self, layout: &Layout, ca: &str) -> anyhow::Result<()> {
-        let dir = layout.store_pki();
-        std::fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
+        for dir in [layout.pki(), layout.store_pki()] {
+            daemon::private_files::create_dir(&dir)
+                .with_context(|| format!("cannot create {}", dir.display()))?;
+        }
+
         let ca = ("ca.crt", ca.to_owned());
         for (file, text) in std::iter::once(&ca).chain(&self.0) {
             write_file(&layout.pki().join(file), text)?;

@@ -4,12 +4,14 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
 use anyhow::{Context as _, bail};
+use daemon::PermanentError;
 
 use crate::board::Board;
 use crate::cluster;
+use crate::identity::{self, StoreLocation};
 use crate::join::API_PORT;
 use crate::layout::Layout;
-use crate::member::Place;
+use crate::member::{Member, Place};
 use crate::node;
 use crate::process;
 use crate::status;
@@ -125,6 +127,10 @@ impl Args {
         std::fs::rename(unfinished, file)
     }
 
+    pub(crate) fn store_location(&self) -> StoreLocation {
+        if self.store_endpoints.is_some() { StoreLocation::External } else { StoreLocation::Local }
+    }
+
     pub(crate) fn wants_node(&self) -> bool {
         !self.no_node && !self.api_only
     }
@@ -153,10 +159,28 @@ pub(crate) fn main(mut args: Args) -> anyhow::Result<()> {
     let mode = args.proxy_mode;
     let mut served = proxy::Config { pod_cidr, service_cidr, mode, ..proxy::Config::default() };
     daemon::Config::check(&mut served)?;
-    std::fs::create_dir_all(layout.dir())
-        .with_context(|| format!("create {}", layout.dir().display()))?;
+
+    reject_joined_host(&layout)?;
+    identity::check_local_state(&layout, args.store_location())?;
+    layout.prepare()?;
     args.remember(&layout).context("write down the ranges")?;
     if args.detach { detach(&args, &layout) } else { run(&args, &layout) }
+}
+
+/// Stops `up` from bootstrapping a new cluster on a host that has joined one.
+fn reject_joined_host(layout: &Layout) -> anyhow::Result<()> {
+    if let Some(member) = Member::open(layout)?
+        && !store::has_data(&layout.store())
+    {
+        bail!(PermanentError(format!(
+            "{} belongs to node {} of the cluster at {}. Start it with 'ironclad join', or use \
+             another --data-dir for a new cluster.",
+            layout.dir().display(),
+            member.place.node,
+            member.place.servers.join(", ")
+        )));
+    }
+    Ok(())
 }
 
 fn run(args: &Args, layout: &Layout) -> anyhow::Result<()> {

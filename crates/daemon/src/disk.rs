@@ -6,10 +6,12 @@
 use std::fmt::Debug;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{OFlags, fcntl_setfl};
+
+use crate::private_files;
 
 /// Where files are kept.
 pub trait Disk: Clone + Debug + Send + Sync + 'static {
@@ -112,7 +114,7 @@ pub trait DiskFile: Read + Write + Debug + Send {
     fn write_directly(&self) {}
 }
 
-/// The machine's own disk.
+/// The host's file system. Files are created with mode 0600 and directories with mode 0700.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct SystemDisk;
 
@@ -120,7 +122,9 @@ impl Disk for SystemDisk {
     type File = File;
 
     fn create(&self, path: &Path) -> io::Result<File> {
-        OpenOptions::new().read(true).write(true).create(true).truncate(true).open(path)
+        let mut options = OpenOptions::new();
+        options.read(true).write(true).create(true).truncate(true);
+        options.mode(private_files::FILE_MODE).open(path)
     }
 
     fn open(&self, path: &Path) -> io::Result<File> {
@@ -154,14 +158,12 @@ impl Disk for SystemDisk {
         if dir.is_dir() {
             return Ok(());
         }
-        let above = dir.parent().filter(|above| !above.as_os_str().is_empty());
-        let above = above.unwrap_or(Path::new("."));
-        self.create_dir(above)?;
-        match std::fs::create_dir(dir) {
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists && dir.is_dir() => {}
-            made => made?,
-        }
-        self.sync_dir(above)
+
+        // Each new directory is an entry in its parent, which must be synced to be durable.
+        let dir = std::path::absolute(dir)?;
+        let missing: Vec<&Path> = dir.ancestors().take_while(|dir| !dir.is_dir()).collect();
+        private_files::create_dir(&dir)?;
+        missing.iter().filter_map(|dir| dir.parent()).try_for_each(|parent| self.sync_dir(parent))
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {

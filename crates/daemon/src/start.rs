@@ -23,12 +23,14 @@ where
     F: FnOnce(C, Context) -> R,
     R: Future<Output = anyhow::Result<()>>,
 {
+    crate::private_files::tighten_umask();
+
     let parsed = parse_args(std::env::args().skip(1));
     match parsed.map_err(anyhow::Error::from).and_then(|args| act(name, &args, run)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("ironclad-{name}: {error:#}");
-            ExitCode::FAILURE
+            crate::exit_code(&error)
         }
     }
 }
@@ -93,8 +95,12 @@ where
     }
     ctx.shutdown.cancel();
     let joined = tokio::time::timeout(JOIN_TIMEOUT, ctx.tasks.join()).await;
-    ended?;
-    joined.unwrap_or(Ok(()))
+
+    // A task's permanent failure is the cause of whatever `run` reported as it was interrupted.
+    match joined.unwrap_or(Ok(())) {
+        Err(error) if crate::PermanentError::is_cause_of(&error) => Err(error),
+        joined => ended.and(joined),
+    }
 }
 
 /// Returns when the process is asked to end: SIGTERM or SIGINT.

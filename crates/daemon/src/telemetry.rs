@@ -47,8 +47,7 @@ pub fn start(log: &Log) -> anyhow::Result<()> {
     let writer = match log.file.as_str() {
         "" => BoxMakeWriter::new(std::io::stderr),
         path => {
-            let mut options = std::fs::OpenOptions::new();
-            let file = options.create(true).append(true).open(path);
+            let file = crate::private_files::append(path.as_ref());
             BoxMakeWriter::new(file.with_context(|| format!("log.file {path:?}"))?)
         }
     };

@@ -161,10 +161,13 @@ pub(crate) async fn relay(
         // An error says that the caller went away.
         while let Ok(message) = input.try_next().await {
             let Some(message) = message else { return std::future::pending().await };
-            if let Some(next) = message.input
-                && !to.pass(next).await?
-            {
-                break;
+            let Some(next) = message.input else { continue };
+
+            match to.pass(next).await {
+                Ok(true) => {}
+                Ok(false) => break,
+                // The process has stopped reading, but its output may still be on the way.
+                Err(error) => tracing::debug!(%error, "failed to forward input to a container"),
             }
         }
         anyhow::Ok(())

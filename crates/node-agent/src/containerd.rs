@@ -269,14 +269,26 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
         std::fs::read_to_string(self.pid_file()).ok()?.trim().parse().ok()
     }
 
-    /// Ends containerd. With `purge`, every pod is killed first and every trace removed: shims,
-    /// mounts, network namespaces, addresses and files.
+    /// Stops containerd. With `purge`, also removes every pod and deletes containerd's files.
     ///
     /// # Errors
-    /// When something of it cannot be removed.
+    /// Fails if containerd cannot be stopped, or a mount or file cannot be removed.
     pub async fn stop(&self, purge: bool) -> anyhow::Result<()> {
+        if !purge {
+            return self.end_process().await;
+        }
+
+        self.remove_pods_and_stop().await?;
+        daemon::mounts::remove_tree(&self.dir)
+            .with_context(|| format!("cannot delete {}", self.dir.display()))?;
+        Ok(())
+    }
+
+    /// Removes every pod with its shims, mounts and network namespace, and stops containerd.
+    /// Images and other files are kept.
+    pub(crate) async fn remove_pods_and_stop(&self) -> anyhow::Result<()> {
         // A containerd that was killed is started once more: only it knows all that its pods have.
-        if purge && self.dir.join(CONFIG).exists() {
+        if self.dir.join(CONFIG).exists() {
             let removed = match self.start().await {
                 Ok(channel) => {
                     let runtime = crate::runtime::Runtime::new(channel);
@@ -289,18 +301,12 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
                 tracing::warn!(error, "pods could not all be removed in good order");
             }
         }
+
         self.end_process().await?;
-        if purge {
-            kill_shims(&self.shims()).await;
-            unmount_below(&self.dir)?;
-            match std::fs::remove_dir_all(&self.dir) {
-                Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                    return Err(error).with_context(|| format!("remove {}", self.dir.display()));
-                }
-                _ => {}
-            }
-        }
-        Ok(())
+        kill_shims(&self.shims()).await;
+
+        unmount_inside(&self.dir.join("state"))?;
+        unmount_inside(&self.dir.join("root/tmpmounts"))
     }
 
     async fn end_process(&self) -> anyhow::Result<()> {
@@ -418,6 +424,13 @@ pub(crate) fn make_private(point: &Path) -> nix::Result<()> {
     }
 }
 
+/// Like [`unmount_below`], but keeps a mount at `dir` itself, which belongs to the operator.
+pub(crate) fn unmount_inside(dir: &Path) -> anyhow::Result<()> {
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let mut paths = entries.map(|entry| entry.path()).filter(|path| !path.is_symlink());
+    paths.try_for_each(|path| unmount_below(&path))
+}
+
 /// Unmounts whatever is mounted below `dir`, innermost first.
 ///
 /// # Errors
@@ -428,11 +441,9 @@ pub fn unmount_below(dir: &Path) -> anyhow::Result<()> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(error).with_context(|| format!("resolve {}", dir.display())),
     };
-    let table = std::fs::read_to_string("/proc/self/mountinfo").context("read mounts")?;
-    let mounts = table.lines().filter_map(|line| line.split(' ').nth(4));
-    let mut points: Vec<String> = mounts.map(|point| point.replace("\\040", " ")).collect();
-    points.retain(|point| Path::new(point).starts_with(&dir));
-    for point in points.iter().map(Path::new) {
+    let mounts = daemon::mounts::MountTable::read().context("read mounts")?;
+    let mut points: Vec<&Path> = mounts.at_or_below(&dir).collect();
+    for point in &points {
         if point.ancestors().nth(2).is_some_and(|above| above.ends_with(crate::volumes::SUB_PATHS))
         {
             make_private(point).with_context(|| format!("make {} private", point.display()))?;
@@ -440,8 +451,8 @@ pub fn unmount_below(dir: &Path) -> anyhow::Result<()> {
     }
     points.reverse();
     for point in points {
-        nix::mount::umount2(point.as_str(), nix::mount::MntFlags::MNT_DETACH)
-            .with_context(|| format!("unmount {point}"))?;
+        nix::mount::umount2(point, nix::mount::MntFlags::MNT_DETACH)
+            .with_context(|| format!("unmount {}", point.display()))?;
     }
     Ok(())
 }

@@ -218,6 +218,19 @@ pub(crate) fn share(own: &Path) -> io::Result<()> {
     Ok(mount(none, &own, none, MsFlags::MS_SHARED, none)?)
 }
 
+/// Removes the bind mount that [`share`] created, if there is one and nothing is mounted inside it.
+pub(crate) fn unshare(own: &Path) -> io::Result<()> {
+    let Ok(own) = own.canonicalize() else {
+        return Ok(());
+    };
+
+    let mounts = daemon::mounts::MountTable::read()?;
+    if mounts.is_bound_to_itself(&own) && mounts.at_or_below(&own).all(|point| point == own) {
+        nix::mount::umount2(&own, nix::mount::MntFlags::MNT_DETACH)?;
+    }
+    Ok(())
+}
+
 /// Undoes what [`Drivers::new`] did outside of our directory.
 ///
 /// # Errors

@@ -188,30 +188,31 @@ pub async fn images_here(config: &Config, ctx: &Context) -> anyhow::Result<image
     Ok(images::ImageService::new(Runtime::new(channel), ctx.clone(), scratch))
 }
 
-/// Removes every trace of an agent that does not run any more: its pods, its containerd, mounts,
-/// cgroups and files.
+/// Removes a stopped agent's pods, containerd process, mounts and cgroups from the host.
+///
+/// The caller decides which files in `data_dir` to delete. Mounts that the operator made there,
+/// such as a separate disk for images, are kept.
 ///
 /// # Errors
-/// When something of it cannot be removed.
-pub fn purge(config: &Config) -> Running<'_> {
-    Box::pin(remove(config))
+/// Fails if a pod, mount or cgroup cannot be removed.
+pub fn release_host(config: &Config) -> Running<'_> {
+    Box::pin(remove_pods_and_mounts(config))
 }
 
-async fn remove(config: &Config) -> anyhow::Result<()> {
+async fn remove_pods_and_mounts(config: &Config) -> anyhow::Result<()> {
     if config.containerd_address.is_empty() {
-        private_containerd(config).stop(true).await?;
+        private_containerd(config).remove_pods_and_stop().await?;
     } else {
         leave(config).await.context("leave containerd")?;
     }
     end_pods(config).await.context("remove cgroups")?;
-    containerd::unmount_below(&config.data_dir)?;
-    drivers::purge(&config.data_dir).context("remove the link to the node's directory")?;
-    match std::fs::remove_dir_all(&config.data_dir) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            Err(error).with_context(|| format!("remove {}", config.data_dir.display()))
-        }
-        _ => Ok(()),
+
+    for dir in ["pods", "plugins"] {
+        containerd::unmount_inside(&config.data_dir.join(dir))?;
     }
+
+    drivers::unshare(&config.data_dir).context("unmount the node's directory")?;
+    drivers::purge(&config.data_dir).context("remove the link to the node's directory")
 }
 
 /// Takes what is ours out of a containerd that is not: pods and the network's configuration.

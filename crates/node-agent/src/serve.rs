@@ -319,10 +319,12 @@ fn stderr(data: Bytes) -> pb::ExecOutput {
     pb::ExecOutput { output: Some(pb::exec_output::Output::Stderr(data)) }
 }
 
-/// Copies a pipe into the answer until it ends or nobody listens.
+/// Copies a pipe into the response until EOF or until the client disconnects.
+///
+/// Without `wrap` the output is discarded, so that a full pipe does not block the command.
 async fn copy_out(
     pipe: Option<pipe::Receiver>,
-    wrap: fn(Bytes) -> pb::ExecOutput,
+    wrap: Option<fn(Bytes) -> pb::ExecOutput>,
     send: Sender<pb::ExecOutput>,
 ) {
     let Some(mut pipe) = pipe else { return };
@@ -331,6 +333,7 @@ async fn copy_out(
         match pipe.read(&mut buffer).await {
             Ok(0) => return,
             Ok(n) => {
+                let Some(wrap) = wrap else { continue };
                 if send.send(Ok(wrap(Bytes::copy_from_slice(&buffer[..n])))).await.is_err() {
                     return;
                 }
@@ -382,12 +385,10 @@ async fn run_command(
     mut input: Messages<pb::ExecInput>,
     send: Sender<pb::ExecOutput>,
 ) {
-    let out = start.stdout.then(|| process.stdout.take()).flatten();
-    let err = start.stderr.then(|| process.stderr.take()).flatten();
     let tasks = &service.ctx.tasks;
     let mut copies = [
-        tasks.job(copy_out(out, stdout, send.clone())),
-        tasks.job(copy_out(err, stderr, send.clone())),
+        tasks.job(copy_out(process.stdout.take(), start.stdout.then_some(stdout), send.clone())),
+        tasks.job(copy_out(process.stderr.take(), start.stderr.then_some(stderr), send.clone())),
     ];
     let waiting = process.waiter();
     let mut waiting = std::pin::pin!(waiting);
@@ -463,9 +464,13 @@ async fn forward(
     use pb::port_forward_input::Input;
     let (mut read, mut write) = stream.into_split();
     let inward = async {
+        let mut is_writable = true;
         while let Ok(Some(message)) = input.try_next().await {
             match message.input {
-                Some(Input::Data(data)) if write.write_all(&data).await.is_err() => return,
+                // The pod may stop reading while its response is still on the way to the client.
+                Some(Input::Data(data)) if is_writable => {
+                    is_writable = write.write_all(&data).await.is_ok();
+                }
                 Some(Input::Closed(_)) => break,
                 _ => {}
             }
@@ -487,8 +492,10 @@ async fn forward(
                         return;
                     }
                 }
+                // A reset concerns only this connection. kubectl would take an error as the loss of
+                // the pod, and stop forwarding all ports.
                 Err(error) => {
-                    drop(send.send(Err(Status::unavailable(error.to_string()))).await);
+                    tracing::debug!(%error, "the pod aborted a forwarded connection");
                     return;
                 }
             }

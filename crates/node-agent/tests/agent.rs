@@ -86,10 +86,11 @@ async fn whole() -> anyhow::Result<()> {
         let errors = log.lines().filter(|line| line.contains("level=error"));
         errors.take(10).for_each(|line| eprintln!("{line}"));
     }
-    let purged = node_agent::purge(&config).await;
+    let purged = node_agent::release_host(&config).await;
     outcome?;
     purged?;
-    ensure!(!config.data_dir.exists(), "files are left");
+    let mounts = daemon::mounts::remove_tree(&config.data_dir)?;
+    ensure!(mounts.is_empty(), "mounts are left: {mounts:?}");
     let groups = Path::new("/sys/fs/cgroup/memory").join(GROUP);
     ensure!(!groups.exists(), "cgroups are left");
     Ok(())

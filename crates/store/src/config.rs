@@ -17,6 +17,8 @@ pub struct Config {
     pub name: String,
     /// Where log, snapshots and state are.
     pub data_dir: String,
+    /// If this file exists, the host has been a member before, and the store does not start with an empty `data_dir`.
+    pub cluster_id_file: String,
     /// The members of a new cluster, or of the one to join: `a=https://host:2380,b=…`; empty: this one alone.
     pub initial_cluster: String,
     /// `new`, or `existing` for a member that was added to a running cluster. Only read when there is no data yet.
@@ -84,6 +86,7 @@ impl Default for Config {
         Self {
             name: "default".into(),
             data_dir: "/var/lib/ironclad/store".into(),
+            cluster_id_file: String::new(),
             initial_cluster: String::new(),
             initial_cluster_state: "new".into(),
             initial_cluster_token: "etcd-cluster".into(),

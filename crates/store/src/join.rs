@@ -94,8 +94,9 @@ fn new_cluster(config: &Config, known: Option<Identity>) -> anyhow::Result<(Iden
     let derived = Identity { cluster: cluster_id(all.iter().map(|m| m.id)), member: itself };
     let identity = match known {
         Some(known) => known,
-        // Nobody else has to find the ids of a member that nobody reaches.
-        None if config.peer.listen.is_empty() => {
+        // Only members that bootstrap together must derive the same IDs. Random IDs ensure that a
+        // cluster recreated at the same address is not mistaken for the old one by its members.
+        None if config.peer.listen.is_empty() || config.initial_cluster.is_empty() => {
             Identity { cluster: rand::random::<u64>() | 1, member: rand::random::<u64>() | 1 }
         }
         None => derived,

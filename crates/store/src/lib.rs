@@ -12,6 +12,7 @@ pub mod block;
 pub mod bootstrap;
 pub mod compactor;
 pub mod config;
+mod data_dir;
 pub mod engine;
 pub mod etcd;
 pub mod import;
@@ -36,6 +37,7 @@ pub mod tools;
 pub mod watch;
 
 pub use config::Config;
+pub use data_dir::has_data;
 pub use open::{Store, open};
 
 /// The header in which the answer to `Status` has the release of Ironclad. Its field `version` is that of the protocol, by which

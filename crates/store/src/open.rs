@@ -22,7 +22,7 @@ use crate::log::{Sizes, Timer};
 use crate::members::{Change, Members, What};
 use crate::metrics::Figures;
 use crate::node::{Node, Start};
-use crate::peer::{Peers, REMOVED};
+use crate::peer::{Peers, removed_error};
 use crate::recovery::{Recovery, recover};
 use crate::replica::{Input, Refusal, Replica};
 use crate::snapshot;
@@ -71,6 +71,8 @@ pub fn open<'a>(config: &'a Config, ctx: &'a Context) -> Running<'a, Store> {
 }
 
 async fn opened(config: &Config, ctx: &Context) -> anyhow::Result<Store> {
+    crate::data_dir::prepare(config)?;
+
     let tls = if config.peer.tls == "files" { config.peer.files.client()? } else { None };
     let begin = join::start(config, tls.as_ref(), ctx).await?;
     let (identity, joins) = (begin.identity, begin.joins.clone());
@@ -85,7 +87,7 @@ async fn opened(config: &Config, ctx: &Context) -> anyhow::Result<Store> {
     let members =
         if joins.all.is_empty() { found.recovered.applied.members.clone() } else { joins };
     if members.removed.contains(&identity.member) {
-        bail!(REMOVED);
+        bail!(removed_error());
     }
     let engine = start(found, config, ctx, (asks, asked), members, peers.clone())?;
     let pass_on = Some(peers.clone());
@@ -161,7 +163,7 @@ async fn follow(engine: &Engine, peers: &Peers) -> anyhow::Result<()> {
         peers.set(&members.borrow_and_update())?;
         tokio::select! {
             changed = members.changed() => changed?,
-            () = peers.removed() => bail!(REMOVED),
+            () = peers.removed() => bail!(removed_error()),
         }
     }
 }

@@ -61,6 +61,14 @@ const TO: &str = "ironclad-to";
 /// What a member hears that was removed while it was away.
 pub(crate) const REMOVED: &str = "the member has been permanently removed from the cluster";
 
+/// Returns the error with which a member exits after its removal. Restarting it cannot help.
+pub(crate) fn removed_error() -> daemon::PermanentError {
+    daemon::PermanentError(format!(
+        "{REMOVED}. Delete its data with 'ironclad down --purge', or 'ironclad uninstall --purge' \
+         under systemd. The host can then join again."
+    ))
+}
+
 /// The other members, as far as they can be reached. Clones share them.
 #[derive(Clone)]
 pub struct Peers {

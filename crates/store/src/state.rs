@@ -422,6 +422,12 @@ fn whole(stored: &[u8]) -> sled::Result<Vec<u8>> {
 }
 
 fn open_database(path: &Path) -> sled::Result<sled::Db> {
+    daemon::private_files::create_dir(path)?;
+    // sled chooses the modes of its own files.
+    for dir in [path.to_owned(), path.join("blobs")] {
+        daemon::private_files::restrict_new_entries(&dir);
+    }
+
     sled::Config::new()
         .path(path)
         .cache_capacity(CACHE_BYTES)

@@ -199,7 +199,7 @@ pub fn log_thread(
         tell(engine, &replica, &output);
         hand_over(output, &mut desk, |job| applying.give(engine, jobs, job))?;
         if replica.is_removed() {
-            anyhow::bail!("this member was removed from the cluster; its data can be deleted");
+            anyhow::bail!(crate::peer::removed_error());
         }
         let first = if replica.needs_ticks() {
             let now = engine.clock.monotonic();

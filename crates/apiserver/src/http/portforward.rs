@@ -61,7 +61,7 @@ pub(crate) async fn answer(
     let ports = if plain { ports(query)? } else { Vec::new() };
     let promised = upgrade::promised(parts)?;
     let response = door.response();
-    ctx.tasks.job(async move {
+    upgrade::spawn_session(ctx, async move {
         let Some(io) = upgrade::upgraded(promised).await else { return };
         let ended = match door {
             Door::Spdy { .. } => spdy::serve(io, |streams| pairs(target, streams)).await,
@@ -262,6 +262,10 @@ async fn channels(socket: Socket, ports: &[u16], target: &Target) {
         () = reading => {}
         ((), ()) = futures::future::join(writing, working) => {}
     }
+
+    // Dropping the connections to the pod must not wait for a slow client.
+    drop(running);
+    upgrade::close_websocket(send, receive).await;
 }
 
 #[cfg(test)]

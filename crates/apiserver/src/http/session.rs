@@ -6,6 +6,7 @@ use api::object::{Map, Value};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use futures::stream::{SplitSink, SplitStream};
 use futures::{SinkExt as _, StreamExt as _};
 use http::request::Parts;
 use std::time::Duration;
@@ -36,6 +37,11 @@ const CLOSE: u8 = 255;
 const MESSAGES_QUEUED: usize = 16;
 /// How long a client may take to open its streams.
 const STREAMS_TIMEOUT: Duration = Duration::from_secs(30);
+/// How many bytes of output are sent between two unsolicited pongs (RFC 6455, section 5.5.3).
+///
+/// client-go gives up when it has read no pong for a minute. The replies to its pings queue behind
+/// all buffered output, which a slow reader takes longer than that to consume.
+const PONG_INTERVAL_BYTES: usize = 64 << 10;
 /// The largest message about a terminal's size.
 const RESIZE_BYTES_MAX: usize = 4 << 10;
 /// Below v4 an end without fault goes unsaid, and a fault is plain text.
@@ -84,7 +90,7 @@ pub(crate) async fn answer(
     let remote = Remote { agent: api.nodes.session(&place.node)?, start, exec };
     let promised = upgrade::promised(parts)?;
     let response = door.response();
-    ctx.tasks.job(async move {
+    upgrade::spawn_session(ctx, async move {
         let Some(io) = upgrade::upgraded(promised).await else { return };
         match door {
             Door::WebSocket { protocol, .. } => {
@@ -102,9 +108,7 @@ pub(crate) async fn answer(
 
 impl Remote {
     /// Starts it; what is sent becomes its input.
-    async fn run(
-        mut self,
-    ) -> Result<(mpsc::Sender<ExecInput>, tonic::Streaming<ExecOutput>), tonic::Status> {
+    async fn run(mut self) -> Result<(mpsc::Sender<ExecInput>, Outputs), tonic::Status> {
         let (input, inputs) = mpsc::channel(MESSAGES_QUEUED);
         let first = futures::stream::iter([message(Input::Start(self.start))]);
         let stream = first.chain(ReceiverStream::new(inputs));
@@ -113,7 +117,7 @@ impl Remote {
         } else {
             self.agent.attach(stream).await?
         };
-        Ok((input, outputs.into_inner()))
+        Ok((input, Outputs { stream: outputs.into_inner(), expects_exit_code: self.exec }))
     }
 }
 
@@ -121,10 +125,17 @@ fn message(input: Input) -> ExecInput {
     ExecInput { input: Some(input) }
 }
 
+/// What the node agent sends during a session.
+struct Outputs {
+    stream: tonic::Streaming<ExecOutput>,
+    /// An exec session that ends without an exit code was cut short. An attach session has none.
+    expects_exit_code: bool,
+}
+
 /// The next piece of output as its channel, data, and whether it is the last.
-async fn next(outputs: &mut tonic::Streaming<ExecOutput>) -> (u8, Bytes, bool) {
+async fn next(outputs: &mut Outputs) -> (u8, Bytes, bool) {
     loop {
-        return match outputs.next().await {
+        return match outputs.stream.next().await {
             Some(Ok(ExecOutput { output: None })) => continue,
             Some(Ok(ExecOutput { output: Some(Output::Stdout(data)) })) => (STDOUT, data, false),
             Some(Ok(ExecOutput { output: Some(Output::Stderr(data)) })) => (STDERR, data, false),
@@ -132,6 +143,9 @@ async fn next(outputs: &mut tonic::Streaming<ExecOutput>) -> (u8, Bytes, bool) {
                 (ERROR, exit_status(code).into(), true)
             }
             Some(Err(status)) => (ERROR, failure(status.message()).into(), true),
+            None if outputs.expects_exit_code => {
+                (ERROR, failure("the node ended the session without an exit code").into(), true)
+            }
             None => (ERROR, exit_status(0).into(), true),
         };
     }
@@ -140,6 +154,16 @@ async fn next(outputs: &mut tonic::Streaming<ExecOutput>) -> (u8, Bytes, bool) {
 /// Moves messages both ways until the command ends or the client goes.
 async fn websocket(socket: Socket, protocol: &'static str, remote: Remote) {
     let (mut send, mut receive) = socket.split();
+    relay_messages(&mut send, &mut receive, protocol, remote).await;
+    upgrade::close_websocket(send, receive).await;
+}
+
+async fn relay_messages(
+    send: &mut SplitSink<Socket, Message>,
+    receive: &mut SplitStream<Socket>,
+    protocol: &'static str,
+    remote: Remote,
+) {
     // Clients expect the upgrade first, and then to hear on the error channel what went wrong.
     let (input, mut outputs) = match remote.run().await {
         Ok(started) => started,
@@ -163,8 +187,16 @@ async fn websocket(socket: Socket, protocol: &'static str, remote: Remote) {
         }
     };
     let writing = async {
+        let mut bytes_since_pong = 0;
         loop {
             let (channel, data, last) = next(&mut outputs).await;
+
+            bytes_since_pong += data.len();
+            if bytes_since_pong >= PONG_INTERVAL_BYTES {
+                send.send(Message::Pong(Bytes::new())).await?;
+                bytes_since_pong = 0;
+            }
+
             if let Some(said) = said(protocol, channel, &data) {
                 send.send(said).await?;
             }

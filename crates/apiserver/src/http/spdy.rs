@@ -4,7 +4,6 @@
 //! stream that is not read holds up its connection.
 
 use std::collections::HashMap;
-use std::time::Duration;
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use flate2::{Compress, Compression, Decompress, FlushCompress, FlushDecompress};
@@ -18,7 +17,6 @@ const HEADER_BYTES_MAX: usize = 64 << 10;
 pub(super) const STREAMS_MAX: usize = 1024;
 const FRAMES_QUEUED: usize = 16;
 const READ_BYTES: usize = 32 << 10;
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 const VERSION: u16 = 3;
 const CONTROL: u8 = 0x80;
@@ -286,11 +284,9 @@ where
             () = handling => {}
         }
     }
-    // With the handler gone all that is left to say is in the queue.
-    match tokio::time::timeout(DRAIN_TIMEOUT, writing).await {
-        Ok(written) => Ok(written?),
-        Err(_) => Err(Error::Protocol("the client does not read")),
-    }
+
+    // The handler has finished, so the remaining output is in the queue.
+    Ok(super::upgrade::linger(read, writing).await?)
 }
 
 async fn receive(
@@ -436,7 +432,7 @@ mod tests {
             }
             stream.frames.send(data(stream.id, b"", true)).await.unwrap();
         });
-        let client = async {
+        let client = async move {
             let mut bytes = open(&mut deflate(), 1, &[("streamtype", "data")]);
             bytes.extend(data(1, b"ab", false));
             bytes.extend(data(1, b"c", true));

@@ -2,17 +2,19 @@
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use api::error::ApiError;
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use bytes::{Buf as _, Bytes};
+use futures::stream::{SplitSink, SplitStream};
 use futures::{Sink as _, Stream, StreamExt as _, TryStreamExt as _};
 use http::request::Parts;
 use http::{HeaderValue, StatusCode, header};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
@@ -26,6 +28,12 @@ const STREAM_PROTOCOL: &str = "x-stream-protocol-version";
 const TOKEN_PROTOCOL: &str = "base64url.bearer.authorization.k8s.io.";
 /// How logs and watches come over a WebSocket.
 const ONE_WAY_PROTOCOLS: [&str; 3] = ["binary.k8s.io", "base64.binary.k8s.io", ""];
+
+/// How long a client may take to read the rest of a finished session's output. This is the default
+/// of the kubelet's `streamingConnectionIdleTimeout`.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(4 * 60 * 60);
+/// How long a session may continue after shutdown has begun, to tell its client why it ends.
+const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 pub(crate) type Io = TokioIo<hyper::upgrade::Upgraded>;
 pub(crate) type Socket = WebSocketStream<Io>;
@@ -105,16 +113,66 @@ pub(crate) fn tell<S: Stream<Item = Message> + Send + 'static>(
     let door = door(parts, &ONE_WAY_PROTOCOLS, &[])?;
     let (Door::WebSocket { protocol, .. } | Door::Spdy { protocol }) = door;
     let (promised, messages) = (promised(parts)?, messages(protocol));
-    ctx.tasks.job(async move {
+    spawn_session(ctx, async move {
         let Some(io) = upgraded(promised).await else { return };
-        let (to, from) = socket(io).await.split();
+        let (mut to, mut from) = socket(io).await.split();
         tokio::select! {
             // The client may have gone.
-            _gone = messages.map(Ok).forward(to) => {}
-            _gone = from.try_for_each(async |_| Ok(())) => {}
+            _gone = messages.map(Ok).forward(&mut to) => {}
+            _gone = (&mut from).try_for_each(async |_| Ok(())) => {}
         }
+        close_websocket(to, from).await;
     });
     Ok(door.response())
+}
+
+/// Runs an upgraded connection in a task that ends shortly after shutdown begins, at the latest.
+pub(crate) fn spawn_session(
+    ctx: &daemon::Context,
+    session: impl Future<Output = ()> + Send + 'static,
+) {
+    let shutdown = ctx.shutdown.clone();
+    let grace_period_over = async move {
+        shutdown.cancelled().await;
+        tokio::time::sleep(SHUTDOWN_GRACE_PERIOD).await;
+    };
+
+    ctx.tasks.job(async move {
+        tokio::select! {
+            () = session => {}
+            () = grace_period_over => {}
+        }
+    });
+}
+
+/// Runs `finish_writing`, and discards input until the client closes the connection.
+///
+/// The kernel may still hold megabytes of output for a slow client. If the socket were closed now,
+/// the client's next ping would cause a TCP reset that destroys that output (RFC 9112, section 9.6).
+pub(crate) async fn linger(
+    mut input: impl AsyncRead + Unpin,
+    finish_writing: impl Future<Output = std::io::Result<()>>,
+) -> std::io::Result<()> {
+    let discard_input = async {
+        // An error means that the client is gone, which is what this waits for.
+        let _closed = tokio::io::copy(&mut input, &mut tokio::io::sink()).await;
+    };
+
+    let both = futures::future::join(finish_writing, discard_input);
+    tokio::time::timeout(LINGER_TIMEOUT, both).await?.0
+}
+
+/// Closes a WebSocket's connection after its last message, without losing unread output.
+pub(crate) async fn close_websocket(
+    send: SplitSink<Socket, Message>,
+    receive: SplitStream<Socket>,
+) {
+    let Ok(mut socket) = send.reunite(receive) else { return };
+    let (input, mut output) = tokio::io::split(socket.get_mut());
+
+    if let Err(error) = linger(input, output.shutdown()).await {
+        tracing::debug!(%error, "failed to close a WebSocket");
+    }
 }
 
 /// The promise of an upgraded connection.

@@ -14,7 +14,7 @@ use super::{Place, SETTINGS};
 use crate::join::API_PORT;
 use crate::layout::Layout;
 use crate::member::Member;
-use crate::{cluster, kubeconfig, members, servers, target};
+use crate::{cluster, identity, kubeconfig, members, servers, target};
 
 /// In the environment of every machine that others can join.
 pub(super) const PEER_LISTEN: &str = "IRONCLAD_STORE__PEER__LISTEN";
@@ -29,6 +29,7 @@ pub(super) fn variables(layout: &Layout, own: IpAddr) -> anyhow::Result<Vec<(Str
     let mut all = Vec::new();
     let mut set = |key: &str, value: &str| all.push((format!("IRONCLAD_{key}"), value.to_owned()));
     set("STORE__NAME", &store.name);
+    set("STORE__CLUSTER_ID_FILE", &format!("{SETTINGS}/pki/cluster-id"));
     set("STORE__INITIAL_CLUSTER", &store.initial_cluster);
     set("STORE__INITIAL_CLUSTER_STATE", &store.initial_cluster_state);
     // These are written once, and the machine may get another address: store and API server must not depend on it.
@@ -63,14 +64,18 @@ pub(super) async fn admit(layout: &Layout, own: IpAddr) -> anyhow::Result<()> {
     if layout.member().exists() {
         members::promote(store.clone(), layout, own, &ctx).await?;
     }
-    let settled = tokio::time::timeout(STORE_TIMEOUT, members::settle(store, own, ctx)).await;
-    settled.with_context(|| format!("the store does not answer at {own}"))
+    let settled =
+        tokio::time::timeout(STORE_TIMEOUT, members::settle(store.clone(), own, ctx.clone())).await;
+    settled.with_context(|| format!("the store does not answer at {own}"))?;
+
+    let verified = tokio::time::timeout(STORE_TIMEOUT, identity::verify(layout, store, &ctx)).await;
+    verified.context("cannot read the cluster ID from the store")?
 }
 
 /// Writes down what machines that join read first.
 pub(super) async fn announce(place: &Place, own: IpAddr) -> anyhow::Result<()> {
     let (layout, networks) = (place.layout(), place.networks()?);
-    let (_, tls) = kubeconfig::read(&layout.kubeconfig())?;
+    let tls = kubeconfig::read_admin(&layout.kubeconfig())?.tls;
     let server = format!("https://{}", SocketAddr::new(own, API_PORT));
     let controllers: controller_manager::Config = place.settings("controller-manager")?;
     let (pods, services) = (&networks.pod_cidr, &networks.service_cidr);

@@ -61,6 +61,8 @@ pub(super) fn install(args: &Args, layout: &Layout) -> anyhow::Result<()> {
         );
         enroll(args, layout)?;
     }
+    layout.prepare()?;
+
     // The timer waits for an upgrade, and an upgrade for the timer.
     let turn = std::fs::File::open(place.at(SETTINGS)).context("open the settings")?;
     turn.lock().context("lock the settings")?;
