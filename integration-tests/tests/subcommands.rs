@@ -140,7 +140,7 @@ fn token_commands(tour: &mut Tour) -> anyhow::Result<()> {
 fn image_commands(tour: &mut Tour) -> anyhow::Result<()> {
     let binary = machine::images().join("ironclad-demo");
     let archive = std::fs::File::create(tour.scratch.path().join("mine.tar"))?;
-    node_agent::images::pack("mine:1", &binary, "demo")?.write(archive)?;
+    node_agent::images::pack("mine:1", &binary, "mine")?.write(archive)?;
 
     tour.succeeds("image load @ mine.tar", "mine:1")?;
     tour.succeeds("image ls @", "mine")?;
@@ -152,7 +152,7 @@ fn workload_commands(tour: &mut Tour) -> anyhow::Result<()> {
     std::fs::write(tour.scratch.path().join("web.yaml"), MANIFEST)?;
 
     tour.succeeds("apply @ -f web.yaml", "deployment.apps/web created")?;
-    tour.succeeds("rollout status @ deploy/web", "successfully rolled out")?;
+    tour.succeeds("rollout status @ deploy/web --timeout 60s", "successfully rolled out")?;
     tour.succeeds("wait @ --for=condition=Ready pod/shell", "condition met")?;
     tour.succeeds("get @ pods", "Running")?;
     tour.succeeds("describe @ pod shell", "Containers:")?;
@@ -161,7 +161,7 @@ fn workload_commands(tour: &mut Tour) -> anyhow::Result<()> {
     tour.succeeds("exec @ deploy/web -- /demo echo hello", "hello")?;
     tour.succeeds("attach @ -i shell", "")?;
     tour.succeeds("rollout restart @ deploy/web", "restarted")?;
-    tour.succeeds("rollout status @ deploy/web", "successfully rolled out")?;
+    tour.succeeds("rollout status @ deploy/web --timeout 60s", "successfully rolled out")?;
     tour.succeeds("rollout history @ deploy/web", "REVISION")?;
     tour.succeeds("rollout undo @ deploy/web", "rolled back")?;
     tour.succeeds("scale @ deploy/web --replicas 0", "scaled")?;
