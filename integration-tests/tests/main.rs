@@ -10,6 +10,7 @@ mod cgroup2;
 mod claims;
 mod confined;
 mod converge;
+mod data_dir;
 mod faults;
 mod foreign;
 mod helm;
@@ -19,6 +20,7 @@ mod kubectl;
 mod lab_compose;
 mod large_objects;
 mod machines;
+mod membership;
 mod modes;
 mod order;
 mod pods;
@@ -39,6 +41,8 @@ mod store_import;
 mod store_pages;
 mod store_repair;
 mod stories;
+mod streaming;
+mod subcommands;
 mod unreliable;
 mod workloads;
 
@@ -60,6 +64,7 @@ fn main() -> ExitCode {
         claims::trials(),
         confined::trials(),
         converge::trials(),
+        data_dir::trials(),
         faults::trials(),
         foreign::trials(),
         helm::trials(),
@@ -69,6 +74,7 @@ fn main() -> ExitCode {
         lab_compose::trials(),
         large_objects::trials(),
         machines::trials(),
+        membership::trials(),
         modes::trials(),
         order::trials(),
         pods::trials(),
@@ -89,6 +95,8 @@ fn main() -> ExitCode {
         store_pages::trials(),
         store_repair::trials(),
         stories::trials(),
+        streaming::trials(),
+        subcommands::trials(),
         unreliable::trials(),
         workloads::trials(),
     ];

@@ -22,7 +22,7 @@ use crate::log::Timer;
 use crate::members::{Change, Members, What};
 use crate::metrics::Figures;
 use crate::node::{Node, Start};
-use crate::peer::{Peers, REMOVED};
+use crate::peer::{Peers, removed_error};
 use crate::recovery::Recovery;
 use crate::replica::{Input, Refusal, Replica};
 use crate::startup::{self, Found};
@@ -69,6 +69,8 @@ pub fn open<'a>(config: &'a Config, ctx: &'a Context) -> Running<'a, Store> {
 }
 
 async fn opened(config: &Config, ctx: &Context) -> anyhow::Result<Store> {
+    crate::data_dir::prepare(config)?;
+
     let tls = if config.peer.tls == "files" { config.peer.files.client()? } else { None };
     let begin = join::start(config, tls.as_ref(), ctx).await?;
     // Bind first, so that a start that fails on a busy port does not touch the WAL or the state.
@@ -89,7 +91,7 @@ async fn opened(config: &Config, ctx: &Context) -> anyhow::Result<Store> {
     let members =
         if joins.all.is_empty() { found.recovered.applied.members.clone() } else { joins };
     if members.removed.contains(&identity.member) {
-        bail!(REMOVED);
+        bail!(removed_error());
     }
     let engine = start(found, config, ctx, (asks, asked), members, peers.clone())?;
     let pass_on = Some(peers.clone());
@@ -175,7 +177,7 @@ async fn follow(engine: &Engine, peers: &Peers) -> anyhow::Result<()> {
         peers.set(&members.borrow_and_update())?;
         tokio::select! {
             changed = members.changed() => changed?,
-            () = peers.removed() => bail!(REMOVED),
+            () = peers.removed() => bail!(removed_error()),
         }
     }
 }
