@@ -40,6 +40,7 @@ mod pressure;
 mod probes;
 pub mod probing;
 mod pulls;
+mod referenced;
 mod report;
 mod reserve;
 mod rotate;
@@ -322,6 +323,8 @@ async fn join(config: &Config, channel: Channel, ctx: &Context) -> anyhow::Resul
         owners: Mutex::new(HashMap::new()),
         inboxes: Mutex::default(),
         watches: Mutex::default(),
+        config_maps: referenced::Interner::default(),
+        secrets: referenced::Interner::default(),
         forgotten: Mutex::default(),
         weights: Mutex::default(),
         admitted: Mutex::default(),

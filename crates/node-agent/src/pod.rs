@@ -11,6 +11,8 @@ pub mod cpus;
 pub mod env;
 pub mod env_file;
 pub mod evict;
+pub mod expansion;
+pub mod limits;
 pub mod login;
 pub mod preempt;
 pub mod probe;
@@ -183,6 +185,8 @@ pub struct Local {
     pub health: BTreeMap<String, Vec<ResourceStatus>>,
     /// Why the sandbox cannot be made.
     pub sandbox_error: Option<String>,
+    /// The limit that keeps the pod from getting a sandbox.
+    pub exceeded_limit: Option<limits::LimitError>,
     /// The pod must go for a reason of the node's: phase Failed with this reason and message.
     pub evicted: Option<(String, String)>,
     /// The node did not take it.

@@ -21,6 +21,8 @@ use tonic::transport::Endpoint;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
+use crate::pod::expansion::ArgumentExpander;
+use crate::pod::limits::PROBE_EXPANSION_BYTES_MAX;
 use crate::runtime::Runtime;
 
 /// How much of what a failed command prints is told, in bytes.
@@ -63,12 +65,10 @@ pub async fn check(
             .flatten()
             .map(|v| (v.name.clone(), v.value.clone().unwrap_or_default()));
         let variables = Vec::from_iter(std::collections::BTreeMap::from_iter(written));
-        let command: Vec<_> = exec
-            .command
-            .iter()
-            .flatten()
-            .map(|word| crate::pod::env::expand(word, &variables))
-            .collect();
+        let words = exec.command.as_deref().unwrap_or_default();
+        let command = ArgumentExpander::for_growth(&variables, words, PROBE_EXPANSION_BYTES_MAX)
+            .expand(words)
+            .map_err(|error| Unwell::Unknown(error.to_string()))?;
         return run(runtime, container_id, &command, limit).await.map(|()| None);
     }
     if let Some(get) = &probe.http_get {

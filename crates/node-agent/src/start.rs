@@ -5,22 +5,29 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::transport::Object;
 use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::{ConfigMap, Container as ContainerSpec, Pod, Secret, Service};
 use k8s_openapi::api::node::v1::RuntimeClass;
 use parking_lot::Mutex;
 
 use crate::cdi;
-use crate::pod::env::{Sources, environment, expand};
+use crate::pod::env::{Sources, environment};
+use crate::pod::expansion::ArgumentExpander;
+use crate::pod::limits::{
+    self, LimitError, PULL_SECRETS_BYTES_MAX, REFERENCED_BYTES_MAX, REFERENCED_OBJECTS_MAX,
+    SetupError,
+};
 use crate::pod::login::logins;
 use crate::pod::spec::{self, Mount, SandboxWish};
 use crate::pod::{Role, Waiting, host_network, namespace, uid};
+use crate::referenced::{Interner, Referenced};
 use crate::runtime::Image;
 use crate::volumes::env_files;
 use crate::worker::{Inbox, Shared, about};
 
 const CONFIG_RETRY: SignedDuration = SignedDuration::from_secs(5);
+/// Retry interval for a container that exceeds a limit. Each attempt costs work up to that limit.
+const TOO_LARGE_RETRY: SignedDuration = SignedDuration::from_secs(60);
 /// How long to wait for news of an object that has been read before.
 const REREAD_TIMEOUT: Duration = Duration::from_secs(1);
 /// What the kernel takes for a host name.
@@ -56,6 +63,16 @@ impl Failure {
 impl From<Waiting> for Failure {
     fn from(waiting: Waiting) -> Self {
         Self { waiting, wait: CONFIG_RETRY }
+    }
+}
+
+impl From<SetupError> for Failure {
+    fn from(error: SetupError) -> Self {
+        let wait = match error {
+            SetupError::TooLarge(_) => TOO_LARGE_RETRY,
+            SetupError::Failed(_) => CONFIG_RETRY,
+        };
+        Self { wait, ..Self::new("CreateContainerConfigError", error.to_string()) }
     }
 }
 
@@ -103,7 +120,7 @@ fn no_user_namespaces(handler: &str) -> String {
 }
 
 /// What a pod refers to as it was read last, by name.
-type Known<T> = Mutex<BTreeMap<String, T>>;
+type Known<T> = Mutex<BTreeMap<String, Arc<T>>>;
 
 impl Starter {
     pub(crate) fn new(shared: Arc<Shared>, inbox: Arc<Inbox>) -> Self {
@@ -116,9 +133,13 @@ impl Starter {
         &self,
         pod: &Arc<Pod>,
         attempt: u32,
-    ) -> Result<String, (&'static str, String)> {
+    ) -> Result<String, (&'static str, SetupError)> {
+        if let Some(spec) = &pod.spec {
+            limits::check_spec(spec).map_err(|error| ("FailedCreatePodSandBox", error.into()))?;
+        }
+
         let no_sandbox = |error: String| {
-            ("FailedCreatePodSandBox", format!("Failed to create pod sandbox: {error}"))
+            ("FailedCreatePodSandBox", format!("Failed to create pod sandbox: {error}").into())
         };
         let mut wish = spec::sandbox(pod, &self.shared.node, attempt);
         let (name, length) = (&wish.hostname, wish.hostname.len());
@@ -139,13 +160,14 @@ impl Starter {
             }
         }
         wish.users = self.users(pod).map_err(no_sandbox)?;
-        std::fs::create_dir_all(&wish.log_dir)
-            .map_err(|error| ("FailedCreatePodSandBox", format!("{}: {error}", wish.log_dir)))?;
+        std::fs::create_dir_all(&wish.log_dir).map_err(|error| {
+            ("FailedCreatePodSandBox", format!("{}: {error}", wish.log_dir).into())
+        })?;
         self.volumes(pod, Vec::new()).await.map_err(|error| ("FailedMount", error))?;
         self.shared.claims.prepare(pod).await.map_err(|error| {
             let text =
                 format!("Failed to prepare dynamic resources: prepare dynamic resources: {error}");
-            ("FailedPrepareDynamicResources", text)
+            ("FailedPrepareDynamicResources", text.into())
         })?;
         self.shared.runtime.run_sandbox(&wish).await.map_err(|error| no_sandbox(error.to_string()))
     }
@@ -170,25 +192,37 @@ impl Starter {
         &self,
         pod: &Arc<Pod>,
         ips: Vec<String>,
-    ) -> Result<BTreeMap<String, PathBuf>, String> {
+    ) -> Result<BTreeMap<String, PathBuf>, SetupError> {
         let sources = self.sources(pod, ips).await?;
         self.shared.volumes.prepare(pod, &self.shared.node, &sources).await
     }
 
     /// Reads what a pod refers to.
-    async fn sources(&self, pod: &Pod, pod_ips: Vec<String>) -> Result<Sources, String> {
+    async fn sources(&self, pod: &Pod, pod_ips: Vec<String>) -> Result<Sources, SetupError> {
         let (config_maps, secrets) = crate::volumes::needs(pod);
         let namespace = namespace(pod);
         let shared = &self.shared;
         let mut sources = Sources { pod_ips, ..Sources::default() };
+
+        let count = config_maps.len() + secrets.len();
+        limits::check_count(count, REFERENCED_OBJECTS_MAX, "ConfigMaps and Secrets")?;
         for name in config_maps {
-            let map = self.read(&self.config_maps, namespace, &name).await?;
-            sources.config_maps.extend(map.map(|map| (name, map)));
+            if let Some(map) =
+                self.read(&self.config_maps, &shared.config_maps, namespace, &name).await?
+            {
+                self.count_referenced(&mut sources, &*map)?;
+                sources.config_maps.insert(name, map);
+            }
         }
         for name in secrets {
-            let secret = self.read(&self.secrets, namespace, &name).await?;
-            sources.secrets.extend(secret.map(|secret| (name, secret)));
+            if let Some(secret) =
+                self.read(&self.secrets, &shared.secrets, namespace, &name).await?
+            {
+                self.count_referenced(&mut sources, &*secret)?;
+                sources.secrets.insert(name, secret);
+            }
         }
+
         sources.services = shared
             .cache
             .list::<Service>()
@@ -202,18 +236,37 @@ impl Starter {
         Ok(sources)
     }
 
+    /// Adds the size of `object` to `sources`. Releases the cached objects if the sum is too large.
+    fn count_referenced(
+        &self,
+        sources: &mut Sources,
+        object: &impl Referenced,
+    ) -> Result<(), LimitError> {
+        sources.referenced_bytes += object.data_bytes();
+        if sources.referenced_bytes <= REFERENCED_BYTES_MAX {
+            return Ok(());
+        }
+
+        self.config_maps.lock().clear();
+        self.secrets.lock().clear();
+        let what = "the ConfigMaps and Secrets that the pod references";
+        Err(LimitError::size(what, REFERENCED_BYTES_MAX))
+    }
+
     /// An object as it is now, or as it was where the API server does not answer: what ended is started again without it.
-    async fn read<T: Object>(
+    async fn read<T: Referenced>(
         &self,
         known: &Known<T>,
+        interner: &Interner<T>,
         namespace: &str,
         name: &str,
-    ) -> Result<Option<T>, String> {
+    ) -> Result<Option<Arc<T>>, String> {
         let old = known.lock().get(name).cloned();
         let reading = self.shared.client.get::<T>(namespace, name);
         let limit = if old.is_some() { REREAD_TIMEOUT } else { Duration::MAX };
         match tokio::time::timeout(limit, reading).await {
             Ok(Ok(new)) => {
+                let new = interner.intern(new);
                 known.lock().insert(name.to_owned(), new.clone());
                 Ok(Some(new))
             }
@@ -243,11 +296,10 @@ impl Starter {
         let image =
             self.image(pod, container, &name, container.image_pull_policy.as_deref()).await?;
         let config_error = |text: String| Failure::new("CreateContainerConfigError", text);
-        let mut sources = self.sources(pod, ips.clone()).await.map_err(config_error)?;
+        let mut sources = self.sources(pod, ips.clone()).await?;
         let shared = self.shared.clone();
-        let prepared = shared.volumes.prepare(pod, &shared.node, &sources).await;
-        let mut volumes = prepared.map_err(config_error)?;
-        sources.files = env_files(container, &volumes).map_err(config_error)?;
+        let mut volumes = shared.volumes.prepare(pod, &shared.node, &sources).await?;
+        sources.files = env_files(container, &volumes)?;
         self.images(pod, container, &mut volumes).await?;
         let env = environment(pod, container, &shared.node, &sources)?;
         let mut wish = spec::container(pod, container, &shared.node, attempt, &image.user)?;
@@ -256,11 +308,13 @@ impl Starter {
         wish.limits.unified.extend(crate::cgroup::is_v2().then_some(("memory.oom.group", 1)));
         wish.image_id = image.id;
         wish.target_id = target_id;
-        let words = |list: Option<&Vec<String>>| {
-            list.into_iter().flatten().map(|word| expand(word, &env)).collect()
+        let mut expander =
+            ArgumentExpander::for_process(&env, limits::exec_bytes_max(pod, container));
+        let mut expand = |words: Option<&[String]>| {
+            expander.expand(words.unwrap_or_default()).map_err(SetupError::from)
         };
-        wish.command = words(container.command.as_ref());
-        wish.args = words(container.args.as_ref());
+        wish.command = expand(container.command.as_deref())?;
+        wish.args = expand(container.args.as_deref())?;
         wish.mounts = shared.volumes.mounts(pod, container, &volumes, &env, &shared.node)?;
         wish.devices = crate::volumes::devices(pod, container, &volumes)?;
         let mut of = spec::sandbox(pod, &shared.node, 0);
@@ -457,9 +511,18 @@ impl Starter {
     async fn pull_secrets(&self, pod: &Pod) -> Vec<Secret> {
         let named = pod.spec.iter().flat_map(|spec| spec.image_pull_secrets.iter().flatten());
         let mut secrets = Vec::new();
-        for reference in named {
+        let mut names = BTreeSet::new();
+        let mut bytes = 0;
+        let distinct = named.filter(|&reference| names.insert(reference.name.as_str()));
+        for reference in distinct.take(REFERENCED_OBJECTS_MAX).collect::<Vec<_>>() {
+            if bytes > PULL_SECRETS_BYTES_MAX {
+                break;
+            }
             match self.shared.client.get::<Secret>(namespace(pod), &reference.name).await {
-                Ok(secret) => secrets.push(secret),
+                Ok(secret) => {
+                    bytes += secret.data_bytes();
+                    secrets.push(Secret { data: secret.data, ..Secret::default() });
+                }
                 Err(error) => {
                     let text = format!(
                         "Unable to retrieve some image pull secrets ({}); attempting to pull the \

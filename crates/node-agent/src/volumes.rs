@@ -11,6 +11,7 @@ pub mod fill;
 mod image;
 mod nfs;
 mod open;
+pub mod quota;
 pub mod reclaim;
 mod trust;
 pub(crate) mod usage;
@@ -37,10 +38,12 @@ use tonic::transport::Channel;
 use crate::containerd::unmount_below;
 use crate::drivers::Drivers;
 use crate::pod::env::{self, Sources};
+use crate::pod::limits::SetupError;
 use crate::pod::spec::{Device, Mount, NodeFacts, Propagation, recursive};
 use crate::pod::{Waiting, name, namespace, uid};
 use fill::{Kind, Medium, Tokens, fs_group};
 pub use open::env_files;
+use quota::ProjectionQuota;
 
 /// Where images are mounted, below a pod's directory.
 const IMAGES: &str = "volumes/kubernetes.io~image";
@@ -128,7 +131,7 @@ pub fn is_polled(pod: &Pod) -> bool {
 }
 
 /// Whether a volume's files come from the cluster; such volumes are mounted read-only.
-fn is_given(volume: &Volume) -> bool {
+pub(crate) fn is_given(volume: &Volume) -> bool {
     volume.config_map.is_some()
         || volume.secret.is_some()
         || volume.projected.is_some()
@@ -195,28 +198,44 @@ impl Volumes {
         pod: &Pod,
         node: &NodeFacts,
         sources: &Sources,
-    ) -> Result<BTreeMap<String, PathBuf>, String> {
+    ) -> Result<BTreeMap<String, PathBuf>, SetupError> {
+        let mut quota = self.projection_quota(pod, sources);
         let (mut made, mut failed) = (BTreeMap::new(), None);
         for volume in pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()) {
             if volume.image.is_some() {
                 continue; // there once it is pulled, for the first container that mounts it
             }
             let name = &volume.name;
-            match self.prepare_one(pod, volume, node, sources).await {
+            match self.prepare_one(pod, volume, node, sources, &mut quota).await {
                 Ok(path) => drop(made.insert(name.clone(), path)),
                 // Charts declare volumes that they mount only on some condition.
                 Err(error) if !crate::pod::uses_volume(pod, name) => {
-                    tracing::debug!(name, error, "unused volume")
+                    tracing::debug!(name, %error, "unused volume")
                 }
                 Err(error) => {
                     // Those after it, a token's among them, are still looked after.
-                    failed.get_or_insert(format!(
-                        "MountVolume.SetUp failed for volume {name:?} : {error}"
-                    ));
+                    failed.get_or_insert(match error {
+                        SetupError::TooLarge(_) => error,
+                        SetupError::Failed(error) => {
+                            format!("MountVolume.SetUp failed for volume {name:?} : {error}").into()
+                        }
+                    });
                 }
             }
         }
         failed.map_or(Ok(made), Err)
+    }
+
+    /// Returns the pod's quota, with the files counted that its volumes already have.
+    fn projection_quota(&self, pod: &Pod, sources: &Sources) -> ProjectionQuota {
+        let mut quota = ProjectionQuota::new(sources.referenced_bytes);
+        let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+        for volume in volumes.filter(|volume| is_given(volume)) {
+            if let Some(dir) = self.filled(pod, volume) {
+                quota.count_existing(&volume.name, &dir);
+            }
+        }
+        quota
     }
 
     async fn prepare_one(
@@ -225,26 +244,34 @@ impl Volumes {
         volume: &Volume,
         node: &NodeFacts,
         sources: &Sources,
-    ) -> Result<PathBuf, String> {
+        quota: &mut ProjectionQuota,
+    ) -> Result<PathBuf, SetupError> {
         if let Some(claim) = claim::named(pod, volume) {
-            return self.claimed(pod, volume, &claim).await;
+            return Ok(self.claimed(pod, volume, &claim).await?);
         }
         if let Some(source) = &volume.nfs {
-            return self.share(pod, &volume.name, source, &[]).await;
+            return Ok(self.share(pod, &volume.name, source, &[]).await?);
         }
         if let Some(source) = csi::Source::inline(pod, volume) {
-            return self.or_as_before(pod, volume, self.publish(pod, &source).await);
+            return Ok(self.or_as_before(pod, volume, self.publish(pod, &source).await)?);
         }
-        let tokens = self.tokens(pod, volume).await;
-        match tokens.and_then(|tokens| fill::kind(pod, volume, node, sources, &tokens)) {
-            Ok(Kind::Host { path, of }) => {
-                self.or_as_before(pod, volume, host_path(&path, &of).map_err(|e| e.to_string()))
-            }
-            Ok(kind) => self.make(pod, volume, kind).map_err(|error| error.to_string()),
+        let tokens = self.tokens(pod, volume).await.map_err(SetupError::from);
+        match tokens.and_then(|tokens| fill::kind(pod, volume, node, sources, &tokens, quota)) {
+            Ok(Kind::Host { path, of }) => Ok(self.or_as_before(
+                pod,
+                volume,
+                host_path(&path, &of).map_err(|e| e.to_string()),
+            )?),
+            Ok(kind) => Ok(self.make(pod, volume, kind).map_err(|error| error.to_string())?),
             // It keeps what it has.
             Err(error) => {
-                tracing::debug!(pod = uid(pod), volume = volume.name, error, "not filled");
-                self.filled(pod, volume).ok_or(error)
+                tracing::debug!(pod = uid(pod), volume = volume.name, %error, "not filled");
+                let dir = self.filled(pod, volume);
+                if dir.is_some() && matches!(error, SetupError::TooLarge(_)) {
+                    let message = format!("The volume is not updated: {error}");
+                    self.say(client::act::reference(pod), "Warning", "FailedMount", &message);
+                }
+                dir.ok_or(error)
             }
         }
     }
@@ -720,6 +747,55 @@ mod tests {
         Sources { config_maps: [("cm".to_owned(), map)].into(), ..Sources::default() }
     }
 
+    /// Returns sources in which the ConfigMap `cm` has a key `k` of this size.
+    fn sources_with_key_of(bytes: usize) -> Sources {
+        let map = serde_json::from_value(json!({"data": {"k": "x".repeat(bytes)}})).unwrap();
+        let config_maps = [("cm".to_owned(), map)].into();
+        Sources { config_maps, referenced_bytes: bytes, ..Sources::default() }
+    }
+
+    /// Returns a pod with `volumes` volumes, each of which projects the key `k` `copies` times.
+    fn pod_repeating_key(volumes: usize, copies: usize) -> Pod {
+        let items: Value =
+            (0..copies).map(|n| json!({"key": "k", "path": format!("f{n}")})).collect();
+        let volume =
+            |n| json!({"name": format!("v{n}"), "configMap": {"name": "cm", "items": items}});
+        let mount = |n| json!({"name": format!("v{n}"), "mountPath": format!("/{n}")});
+        pod((0..volumes).map(volume).collect(), (0..volumes).map(mount).collect())
+    }
+
+    #[tokio::test]
+    async fn repeated_keys_are_limited_per_pod() {
+        for (count, copies, bytes, fits) in [
+            (1, 100, 500_000, false),
+            (100, 1, 500_000, false),
+            (1, 9000, 1, false),
+            (4, 4, 500_000, true),
+        ] {
+            let root = tempfile::tempdir().unwrap();
+            let pod = pod_repeating_key(count, copies);
+            let sources = sources_with_key_of(bytes);
+
+            let result = volumes(root.path()).prepare(&pod, &NodeFacts::default(), &sources).await;
+
+            assert_eq!(result.is_ok(), fits, "{count} volumes with {copies} files");
+            assert!(matches!(result, Ok(_) | Err(SetupError::TooLarge(_))));
+        }
+    }
+
+    #[tokio::test]
+    async fn volume_keeps_its_files_when_its_config_map_outgrows_the_quota() {
+        let root = tempfile::tempdir().unwrap();
+        let volumes = volumes(root.path());
+        let pod = pod_repeating_key(1, 100);
+        let node = NodeFacts::default();
+        volumes.prepare(&pod, &node, &sources_with_key_of(1)).await.unwrap();
+
+        let dirs = volumes.prepare(&pod, &node, &sources_with_key_of(500_000)).await.unwrap();
+
+        assert_eq!(fs::read(dirs["v0"].join("f0")).unwrap(), b"x");
+    }
+
     #[tokio::test]
     async fn volumes_are_made_mounted_and_removed() {
         let root = tempfile::tempdir().unwrap();
@@ -752,7 +828,7 @@ mod tests {
         );
         let made = volumes(root.path()).prepare(&pod, &NodeFacts::default(), &sources()).await;
         let want = "MountVolume.SetUp failed for volume \"m\" : configmap \"no\" not found";
-        assert_eq!(made, Err(want.to_owned()));
+        assert_eq!(made, Err(want.to_owned().into()));
     }
 
     #[tokio::test]

@@ -18,7 +18,9 @@ use client::events::Recorder;
 use client::transport::{Client, Delete};
 use daemon::{Backoff, Context};
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::{Container as ContainerSpec, ObjectReference, Pod, PodStatus};
+use k8s_openapi::api::core::v1::{
+    ConfigMap, Container as ContainerSpec, ObjectReference, Pod, PodStatus, Secret,
+};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
@@ -29,6 +31,7 @@ use crate::devices::Devices;
 use crate::image_gc::Images;
 use crate::pins::Pins;
 use crate::pod::evict::Short;
+use crate::pod::limits::{POD_TOO_LARGE, SetupError};
 use crate::pod::probe::Verdicts;
 use crate::pod::restart::restarts;
 use crate::pod::spec::NodeFacts;
@@ -37,6 +40,7 @@ use crate::pod::sync::{Outcome, Step, Why, is_done, sync, sync_orphan, time_left
 use crate::pod::{End, Local, Role, RuntimePod, State, containers, ephemeral_containers};
 use crate::pressure::Eviction;
 use crate::probes::{Probed, Probes};
+use crate::referenced::Interner;
 use crate::report::Reporter;
 use crate::reserve::Reserve;
 use crate::runtime::{Error, Runtime};
@@ -87,6 +91,10 @@ pub(crate) struct Shared {
     pub(crate) inboxes: Mutex<HashMap<String, Arc<Inbox>>>,
     /// The ConfigMaps and Secrets that pods mount.
     pub(crate) watches: Mutex<sources::Watches>,
+    /// The ConfigMaps that pods reference, shared among them.
+    pub(crate) config_maps: Interner<ConfigMap>,
+    /// The Secrets that pods reference, shared among them.
+    pub(crate) secrets: Interner<Secret>,
     /// When pods were forgotten whose sandbox the runtime may still be making, for an agent that was killed since.
     pub(crate) forgotten: Mutex<HashMap<String, Duration>>,
     /// What each class of pods was last given, to write it only when it changes.
@@ -517,12 +525,18 @@ impl Worker {
         if let Err(error) = self.shared.volumes.begin(&self.uid).and_then(|()| self.bound(pod)) {
             tracing::warn!(pod = self.uid, %error, "cgroup not made");
         }
+        self.local.exceeded_limit = None;
         match self.starter.sandbox(pod, attempt).await {
             Ok(_) => {
                 self.local.sandbox_error = None;
                 Ok(())
             }
-            Err((reason, message)) => {
+            Err((mut reason, error)) => {
+                let message = error.to_string();
+                if let SetupError::TooLarge(limit) = error {
+                    reason = POD_TOO_LARGE;
+                    self.local.exceeded_limit = Some(limit);
+                }
                 self.local.sandbox_error = Some(message.clone());
                 self.tell(pod, None, "Warning", reason, message.clone());
                 Err(Error { not_found: false, message })

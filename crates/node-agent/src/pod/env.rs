@@ -9,22 +9,24 @@ use std::sync::Arc;
 
 use api::quantity::Quantity;
 use k8s_openapi::api::core::v1::{
-    ConfigMap, Container, EnvVarSource, Pod, ResourceFieldSelector, Secret, Service,
+    ConfigMap, Container, EnvFromSource, EnvVarSource, Pod, ResourceFieldSelector, Secret, Service,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
 
+use super::expansion::{self, Environment};
+use super::limits::{self, LimitError, PATH_BYTES_MAX, SetupError};
 use super::spec::NodeFacts;
-use super::{
-    Waiting, containers, env_file, ephemeral_containers, host_network, name, namespace, uid,
-};
+use super::{containers, env_file, ephemeral_containers, host_network, name, namespace, uid};
 
 /// What a pod's variables come from, as far as it is there.
 #[derive(Clone, Debug, Default)]
 pub struct Sources {
     /// ConfigMaps of the pod's namespace, by name.
-    pub config_maps: BTreeMap<String, ConfigMap>,
+    pub config_maps: BTreeMap<String, Arc<ConfigMap>>,
     /// Secrets of the pod's namespace, by name.
-    pub secrets: BTreeMap<String, Secret>,
+    pub secrets: BTreeMap<String, Arc<Secret>>,
+    /// Total size of the data in `config_maps` and `secrets`.
+    pub referenced_bytes: usize,
     /// Services of the pod's namespace, and `default/kubernetes`.
     pub services: Vec<Arc<Service>>,
     /// What is in the files of volumes that variables are read from, by volume and path; files that are not there are missing.
@@ -61,115 +63,102 @@ pub fn needs(pod: &Pod) -> Needs {
     needs
 }
 
-type Variables = BTreeMap<String, String>;
-
 /// The variables of a container, by name.
 ///
 /// # Errors
-/// `CreateContainerConfigError` with Kubernetes' words, when something it needs is not there.
+/// Fails, in the kubelet's words, if a referenced object or key is missing. Also fails if the
+/// environment exceeds [`limits::exec_bytes_max`].
 pub fn environment(
     pod: &Pod,
     container: &Container,
     node: &NodeFacts,
     sources: &Sources,
-) -> Result<Vec<(String, String)>, Waiting> {
-    let mut own = Variables::new();
-    from_whole_objects(container, sources, &mut own).map_err(config_error)?;
+) -> Result<Vec<(String, String)>, SetupError> {
+    let limit_bytes = limits::exec_bytes_max(pod, container);
+
     let links = pod.spec.as_ref().and_then(|s| s.enable_service_links).unwrap_or(true);
-    let services = service_variables(namespace(pod), &sources.services, links);
+    let services = service_variables(namespace(pod), &sources.services, links, limit_bytes)
+        .map_err(|_| {
+            LimitError::size("the variables for Services (see enableServiceLinks)", limit_bytes)
+        })?;
+
+    let mut own = Environment::new(limit_bytes);
+    from_whole_objects(container, sources, &mut own)?;
+
     for variable in container.env.iter().flatten() {
         let value = match &variable.value_from {
-            None => {
-                let text = variable.value.as_deref().unwrap_or_default();
-                let known = |name: &str| own.get(name).or_else(|| services.get(name)).cloned();
-                Some(fill(text, known))
-            }
+            None => Some(own.expand(variable.value.as_deref().unwrap_or_default(), &services)?),
             Some(source) => {
-                value_from(pod, container, source, node, sources).map_err(config_error)?
+                own.charge_work(env_file_text(source, sources).map_or(0, String::len))?;
+                value_from(pod, container, source, node, sources)?
             }
         };
         if let Some(value) = value {
-            own.insert(variable.name.clone(), value);
+            own.set(variable.name.clone(), value)?;
         }
     }
-    for (name, value) in services {
-        own.entry(name).or_insert(value);
-    }
-    Ok(own.into_iter().collect())
+
+    Ok(own.finish(services)?)
 }
 
-fn config_error(message: String) -> Waiting {
-    Waiting { reason: "CreateContainerConfigError".to_owned(), message }
+/// Returns the content of the file that a `fileKeyRef` names, if the file exists.
+fn env_file_text<'a>(source: &EnvVarSource, sources: &'a Sources) -> Option<&'a String> {
+    let reference = source.file_key_ref.as_ref()?;
+    sources.files.get(&(reference.volume_name.clone(), reference.path.clone()))
 }
 
-/// A command or argument with the variables of its container filled in.
-#[must_use]
-pub fn expand(text: &str, variables: &[(String, String)]) -> String {
-    let known = |name: &str| {
-        let found = variables.binary_search_by(|(known, _)| known.as_str().cmp(name));
-        found.ok().map(|at| variables[at].1.clone())
-    };
-    fill(text, known)
-}
-
-/// The same for what must not have names in it that are unknown or empty.
+/// Expands a `subPathExpr` with `variables`, which are sorted by name.
 ///
 /// # Errors
-/// Which name it is.
+/// Fails if a referenced variable is unknown or empty, or if the result is too long for a path.
 pub fn expand_known(text: &str, variables: &[(String, String)]) -> Result<String, String> {
-    let missing = std::cell::RefCell::new(None);
-    let known = |name: &str| {
-        let found = variables.iter().find(|(known, value)| known == name && !value.is_empty());
-        let found = found.map(|(_, value)| value.clone());
+    let mut missing = None;
+    let expanded = expansion::expand(text, PATH_BYTES_MAX, |name| {
+        let found = expansion::lookup(variables, name).filter(|value| !value.is_empty());
         if found.is_none() {
-            *missing.borrow_mut() = Some(format!("missing value for {name:?}"));
+            missing = Some(format!("missing value for {name:?}"));
         }
         found
-    };
-    let filled = fill(text, known);
-    missing.into_inner().map_or(Ok(filled), Err)
-}
+    });
 
-/// Replaces `$(NAME)` by what `known` gives; unknown names stay, `$$` is a plain `$`.
-fn fill(text: &str, known: impl Fn(&str) -> Option<String>) -> String {
-    let mut out = String::with_capacity(text.len());
-    let mut rest = text;
-    while let Some(at) = rest.find('$') {
-        out.push_str(&rest[..at]);
-        rest = &rest[at + 1..];
-        if let Some(after) = rest.strip_prefix('$') {
-            out.push('$');
-            rest = after;
-        } else if let Some((name, after)) = rest.strip_prefix('(').and_then(|r| r.split_once(')')) {
-            match known(name) {
-                Some(value) => out.push_str(&value),
-                None => out.push_str(&format!("$({name})")),
-            }
-            rest = after;
-        } else {
-            out.push('$');
+    match missing {
+        Some(message) => Err(message),
+        None => {
+            expanded.ok_or_else(|| LimitError::size("the subPathExpr", PATH_BYTES_MAX).to_string())
         }
     }
-    out.push_str(rest);
-    out
+}
+
+/// Returns the `envFrom` entries in order, without those that a later identical entry overrides.
+fn distinct_env_from(container: &Container) -> Vec<&EnvFromSource> {
+    let mut seen = BTreeSet::new();
+    let mut entries: Vec<&EnvFromSource> = container.env_from.iter().flatten().rev().collect();
+    entries.retain(|&from| {
+        let config_map = from.config_map_ref.as_ref().map(|r| (&r.name, r.optional));
+        let secret = from.secret_ref.as_ref().map(|r| (&r.name, r.optional));
+        seen.insert((&from.prefix, config_map, secret))
+    });
+    entries.reverse();
+    entries
 }
 
 fn from_whole_objects(
     container: &Container,
     sources: &Sources,
-    out: &mut Variables,
-) -> Result<(), String> {
+    out: &mut Environment,
+) -> Result<(), SetupError> {
     let usable = |key: &str| !key.is_empty() && !key.contains('=');
-    for from in container.env_from.iter().flatten() {
+    for from in distinct_env_from(container) {
         let prefix = from.prefix.as_deref().unwrap_or_default();
         if let Some(r) = &from.config_map_ref {
             match sources.config_maps.get(&r.name) {
                 Some(map) => {
-                    let data = map.data.iter().flatten().filter(|(key, _)| usable(key));
-                    out.extend(data.map(|(key, value)| (format!("{prefix}{key}"), value.clone())));
+                    for (key, value) in map.data.iter().flatten().filter(|(key, _)| usable(key)) {
+                        out.set(format!("{prefix}{key}"), value.clone())?;
+                    }
                 }
                 None if r.optional == Some(true) => {}
-                None => return Err(format!("configmap {:?} not found", r.name)),
+                None => return Err(format!("configmap {:?} not found", r.name).into()),
             }
         }
         if let Some(r) = &from.secret_ref {
@@ -178,11 +167,11 @@ fn from_whole_objects(
                     for (key, value) in secret.data.iter().flatten().filter(|(key, _)| usable(key))
                     {
                         let value = String::from_utf8_lossy(&value.0).into_owned();
-                        out.insert(format!("{prefix}{key}"), value);
+                        out.set(format!("{prefix}{key}"), value)?;
                     }
                 }
                 None if r.optional == Some(true) => {}
-                None => return Err(format!("secret {:?} not found", r.name)),
+                None => return Err(format!("secret {:?} not found", r.name).into()),
             }
         }
     }
@@ -228,7 +217,7 @@ fn value_from(
         };
     }
     if let Some(r) = &source.file_key_ref {
-        let text = sources.files.get(&(r.volume_name.clone(), r.path.clone()));
+        let text = env_file_text(source, sources);
         let value = text.map_or(Ok(None), |text| env_file::value(text, &r.key));
         return match value.map_err(|why| format!("couldn't parse env file: {why}"))? {
             None if r.optional != Some(true) => {
@@ -287,16 +276,16 @@ pub fn resource_field(
     selector: &ResourceFieldSelector,
     node: &NodeFacts,
 ) -> Option<String> {
-    let spec = pod.spec.clone().unwrap_or_default();
+    let spec = pod.spec.as_ref()?;
     let wanted = selector.container_name.as_deref().filter(|name| !name.is_empty());
     let container = match wanted {
         None => own,
-        Some(wanted) => containers(&spec).map(|(_, c)| c).find(|c| c.name == wanted)?,
+        Some(wanted) => containers(spec).map(|(_, c)| c).find(|c| c.name == wanted)?,
     };
     let (list, resource) = selector.resource.split_once('.')?;
-    let resources = container.resources.clone().unwrap_or_default();
-    let of = |list: Option<BTreeMap<String, Text>>| {
-        let text = list.and_then(|mut list| list.remove(resource));
+    let resources = container.resources.as_ref();
+    let of = |list: Option<&BTreeMap<String, Text>>| {
+        let text = list.and_then(|list| list.get(resource));
         text.and_then(|text| Quantity::parse(&text.0).ok())
     };
     let [cpu, memory, disk] = node.allocatable;
@@ -307,10 +296,10 @@ pub fn resource_field(
         _ => Quantity::ZERO,
     };
     let limit = |list| of(list).filter(|q| !q.is_zero());
-    let of_pod = limit(spec.resources.clone().and_then(|whole| whole.limits));
+    let of_pod = limit(spec.resources.as_ref().and_then(|whole| whole.limits.as_ref()));
     let value = match list {
-        "limits" => limit(resources.limits).or(of_pod).unwrap_or(of_node),
-        "requests" => of(resources.requests).unwrap_or(Quantity::ZERO),
+        "limits" => limit(resources.and_then(|r| r.limits.as_ref())).or(of_pod).unwrap_or(of_node),
+        "requests" => of(resources.and_then(|r| r.requests.as_ref())).unwrap_or(Quantity::ZERO),
         _ => return None,
     };
     let divisor = selector.divisor.as_ref().and_then(|d| Quantity::parse(&d.0).ok());
@@ -321,12 +310,17 @@ pub fn resource_field(
     } else {
         (value.value(), divisor.value())
     };
-    Some(((value + divisor - 1) / divisor.max(1)).to_string())
+    Some((value.saturating_add(divisor - 1) / divisor.max(1)).to_string())
 }
 
 /// The variables that tell of Services, as Docker links once did.
-fn service_variables(namespace: &str, services: &[Arc<Service>], links: bool) -> Variables {
-    let mut out = Variables::new();
+fn service_variables(
+    namespace: &str,
+    services: &[Arc<Service>],
+    links: bool,
+    limit_bytes: usize,
+) -> Result<Environment, LimitError> {
+    let mut out = Environment::new(limit_bytes);
     let mut chosen: BTreeMap<String, &Service> = BTreeMap::new();
     for service in services {
         let meta = &service.metadata;
@@ -348,27 +342,27 @@ fn service_variables(namespace: &str, services: &[Arc<Service>], links: bool) ->
         }
         let prefix = name.to_uppercase().replace(['-', '.'], "_");
         let host = if ip.contains(':') { format!("[{ip}]") } else { ip.to_owned() };
-        out.insert(format!("{prefix}_SERVICE_HOST"), ip.to_owned());
+        out.set(format!("{prefix}_SERVICE_HOST"), ip.to_owned())?;
         for (i, port) in spec.ports.iter().flatten().enumerate() {
             let protocol = port.protocol.as_deref().unwrap_or("TCP");
             let number = port.port;
             let url = format!("{}://{host}:{number}", protocol.to_lowercase());
             if i == 0 {
-                out.insert(format!("{prefix}_SERVICE_PORT"), number.to_string());
-                out.insert(format!("{prefix}_PORT"), url.clone());
+                out.set(format!("{prefix}_SERVICE_PORT"), number.to_string())?;
+                out.set(format!("{prefix}_PORT"), url.clone())?;
             }
             if let Some(name) = port.name.as_deref().filter(|name| !name.is_empty()) {
                 let name = name.to_uppercase().replace(['-', '.'], "_");
-                out.insert(format!("{prefix}_SERVICE_PORT_{name}"), number.to_string());
+                out.set(format!("{prefix}_SERVICE_PORT_{name}"), number.to_string())?;
             }
             let link = format!("{prefix}_PORT_{number}_{}", protocol.to_uppercase());
-            out.insert(link.clone(), url);
-            out.insert(format!("{link}_PROTO"), protocol.to_lowercase());
-            out.insert(format!("{link}_PORT"), number.to_string());
-            out.insert(format!("{link}_ADDR"), ip.to_owned());
+            out.set(link.clone(), url)?;
+            out.set(format!("{link}_PROTO"), protocol.to_lowercase())?;
+            out.set(format!("{link}_PORT"), number.to_string())?;
+            out.set(format!("{link}_ADDR"), ip.to_owned())?;
         }
     }
-    out
+    Ok(out)
 }
 
 #[cfg(test)]
@@ -416,8 +410,9 @@ mod tests {
         };
         Sources {
             files: BTreeMap::new(),
-            config_maps: [("cm".to_owned(), map)].into(),
-            secrets: [("s".to_owned(), secret)].into(),
+            config_maps: [("cm".to_owned(), Arc::new(map))].into(),
+            secrets: [("s".to_owned(), Arc::new(secret))].into(),
+            referenced_bytes: 0,
             services: vec![
                 service("default", "kubernetes", "10.96.0.1"),
                 service("shop", "my-db", "10.96.0.9"),
@@ -428,7 +423,7 @@ mod tests {
         }
     }
 
-    fn variables_of(container: Value) -> Result<Variables, Waiting> {
+    fn variables_of(container: Value) -> Result<BTreeMap<String, String>, SetupError> {
         let pod = pod(container);
         let spec = pod.spec.clone().unwrap();
         let list = environment(&pod, &spec.containers[0], &node(), &sources())?;
@@ -437,7 +432,7 @@ mod tests {
 
     #[test]
     fn names_in_parentheses_are_replaced_and_dollars_escape() {
-        let known = |name: &str| (name == "A").then(|| "1".to_owned());
+        let known = |name: &str| (name == "A").then_some("1");
         for (text, want) in [
             ("$(A)", "1"),
             ("x$(A)$(A)y", "x11y"),
@@ -448,7 +443,7 @@ mod tests {
             ("$(A", "$(A"),
             ("a$", "a$"),
         ] {
-            assert_eq!(fill(text, known), want, "{text}");
+            assert_eq!(expansion::expand(text, usize::MAX, known).unwrap(), want, "{text}");
         }
     }
 
@@ -498,11 +493,10 @@ mod tests {
             variables_of(json!({"name": "c", "env": [{"name": "A", "valueFrom": source}]}))
                 .unwrap_err()
         };
-        let waiting = source(json!({"configMapKeyRef": {"name": "no", "key": "k"}}));
-        assert_eq!(waiting.reason, "CreateContainerConfigError");
-        assert_eq!(waiting.message, "configmap \"no\" not found");
-        let waiting = source(json!({"secretKeyRef": {"name": "s", "key": "no"}}));
-        assert_eq!(waiting.message, "couldn't find key no in Secret shop/s");
+        let error = source(json!({"configMapKeyRef": {"name": "no", "key": "k"}}));
+        assert_eq!(error.to_string(), "configmap \"no\" not found");
+        let error = source(json!({"secretKeyRef": {"name": "s", "key": "no"}}));
+        assert_eq!(error.to_string(), "couldn't find key no in Secret shop/s");
     }
 
     #[test]
@@ -524,5 +518,65 @@ mod tests {
 
     fn resource_of(pod: &Pod, own: &Container, selector: Value) -> String {
         resource_field(pod, own, &serde_json::from_value(selector).unwrap(), &node()).unwrap()
+    }
+
+    /// Builds the environment of the first of `copies` containers. The ConfigMap `big` has 100 KB.
+    fn with_big_config_map(container: Value, copies: usize) -> Result<usize, SetupError> {
+        let mut pod = pod(container);
+        let spec = pod.spec.as_mut().unwrap();
+        let container = spec.containers[0].clone();
+        spec.containers = vec![container.clone(); copies];
+
+        let mut sources = sources();
+        let big = serde_json::from_value(json!({"data": {"k": "x".repeat(100_000)}})).unwrap();
+        sources.config_maps.insert("big".to_owned(), big);
+        sources.files.insert(("v".to_owned(), "f".to_owned()), "#\n".repeat(500_000));
+
+        environment(&pod, &container, &node(), &sources).map(|variables| variables.len())
+    }
+
+    fn env_from(count: usize, prefix: fn(usize) -> String) -> Value {
+        let entry = |n| json!({"prefix": prefix(n), "configMapRef": {"name": "big"}});
+        json!({"name": "c", "envFrom": (0..count).map(entry).collect::<Value>()})
+    }
+
+    #[test]
+    fn oversized_environments_are_rejected() {
+        let env = |count: usize, entry: fn(usize) -> Value| json!({"name": "c", "env": (1..=count).map(entry).collect::<Value>()});
+        let doubling =
+            |n| json!({"name": format!("V{n}"), "value": format!("$(V{0})$(V{0})", n - 1)});
+        let overwritten =
+            |_| json!({"name": "A", "valueFrom": {"configMapKeyRef": {"name": "big", "key": "k"}}});
+        let from_file = |_| {
+            let reference = json!({"volumeName": "v", "path": "f", "key": "k", "optional": true});
+            json!({"name": "A", "valueFrom": {"fileKeyRef": reference}})
+        };
+
+        for (what, container, copies) in [
+            ("doubling variables", env(32, doubling), 1),
+            ("one value too long for execve", env(19, doubling), 1),
+            ("an overwritten variable", env(1000, overwritten), 1),
+            ("a file that is parsed repeatedly", env(1000, from_file), 1),
+            ("envFrom with many prefixes", env_from(100, |n| format!("P{n}")), 1),
+            ("many containers", env_from(15, |n| format!("P{n}")), 100),
+        ] {
+            let result = with_big_config_map(container, copies);
+            assert!(matches!(result, Err(SetupError::TooLarge(_))), "{what}: {result:?}");
+        }
+    }
+
+    #[test]
+    fn environments_that_linux_accepts_are_built() {
+        assert!(with_big_config_map(env_from(20, |n| format!("P{n}")), 10).is_ok());
+        assert!(with_big_config_map(env_from(5000, |_| String::new()), 1).is_ok());
+    }
+
+    #[test]
+    fn sub_path_expression_is_limited_to_the_length_of_a_path() {
+        let variables = [("A".to_owned(), "x".repeat(100))];
+
+        let error = expand_known(&"$(A)".repeat(100), &variables).unwrap_err();
+
+        assert_eq!(error, "the subPathExpr would exceed the limit of 4096 bytes");
     }
 }

@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::{
 use nix::sys::signal::Signal;
 use sha2::{Digest, Sha256};
 
+use super::limits::sandbox_metadata;
 use super::resources::{self, Limits, MemoryQos};
 use super::{Waiting, host_network, name, namespace, uid};
 
@@ -366,8 +367,8 @@ pub fn sandbox(pod: &Pod, node: &NodeFacts, attempt: u32) -> SandboxWish {
         log_dir: log_dir(&node.log_dir, pod),
         dns: Some(dns(pod, &spec, node)),
         host_ports: if host_network(pod) { Vec::new() } else { host_ports.collect() },
-        labels: pod.metadata.labels.clone().unwrap_or_default(),
-        annotations: pod.metadata.annotations.clone().unwrap_or_default(),
+        labels: sandbox_metadata(pod.metadata.labels.as_ref()),
+        annotations: sandbox_metadata(pod.metadata.annotations.as_ref()),
         cgroup_parent: resources::cgroup(&node.cgroup_root, &spec, uid(pod)),
         sysctls: context
             .sysctls

@@ -77,7 +77,10 @@ pub fn status(
     let (reason, message) = match &local.evicted {
         Some((reason, message)) => (Some(reason.clone()), Some(message.clone())),
         None if final_phase.is_some() => (old.reason.clone(), old.message.clone()),
-        None => (None, None),
+        None => {
+            let limit = local.exceeded_limit.as_ref();
+            limit.map(|limit| (super::limits::POD_TOO_LARGE.to_owned(), limit.to_string())).unzip()
+        }
     };
     PodStatus {
         phase: Some(phase),

@@ -4,6 +4,7 @@
 //! The files are in `..<time>`, to which `..data` links; each top-level name is a link through
 //! `..data`. A change is a new directory and one renamed link.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
@@ -16,9 +17,9 @@ const FRESH: &str = "..data_tmp";
 
 /// A file to be.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct File {
-    /// What is in it.
-    pub data: Vec<u8>,
+pub struct File<'a> {
+    /// Its content, borrowed from the ConfigMap or Secret where possible.
+    pub data: Cow<'a, [u8]>,
     /// Its permissions.
     pub mode: u32,
     /// Who owns it, where that is not root.
@@ -26,7 +27,7 @@ pub struct File {
 }
 
 /// Files by their path below the directory.
-pub type Files = BTreeMap<String, File>;
+pub type Files<'a> = BTreeMap<String, File<'a>>;
 
 /// Whether a whole set of files was ever written to `dir`.
 #[must_use]
@@ -111,11 +112,24 @@ fn holds(data: &Path, files: &Files) -> io::Result<bool> {
         return Ok(false);
     }
     for (path, file) in files {
-        if fs::read(data.join(path))? != file.data {
+        if fs::read(data.join(path))? != *file.data {
             return Ok(false);
         }
     }
     Ok(true)
+}
+
+/// Returns the size in bytes of each file that `dir` holds, by its relative path.
+pub(super) fn file_sizes(dir: &Path) -> io::Result<BTreeMap<String, usize>> {
+    let data = fs::canonicalize(dir.join(DATA))?;
+    let mut paths = BTreeSet::new();
+    list(&data, &data, &mut paths)?;
+
+    let with_size = |path: String| {
+        let size = fs::metadata(data.join(&path))?.len();
+        Ok((path, usize::try_from(size).unwrap_or(usize::MAX)))
+    };
+    paths.into_iter().map(with_size).collect()
 }
 
 fn list(root: &Path, dir: &Path, out: &mut BTreeSet<String>) -> io::Result<()> {
@@ -177,8 +191,8 @@ fn relink(dir: &Path, files: &Files) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    fn files(list: &[(&str, &str)]) -> Files {
-        let file = |data: &str| File { data: data.into(), mode: 0o644, owner: None };
+    fn files(list: &[(&str, &str)]) -> Files<'static> {
+        let file = |data: &str| File { data: Vec::from(data).into(), mode: 0o644, owner: None };
         list.iter().map(|(path, data)| ((*path).to_owned(), file(data))).collect()
     }
 

@@ -88,7 +88,7 @@ pub(super) async fn bound(
 ///
 /// # Errors
 /// When this node does not offer such volumes.
-pub(super) fn behind(volume: &PersistentVolume) -> Result<Kind, String> {
+pub(super) fn behind(volume: &PersistentVolume) -> Result<Kind<'static>, String> {
     let annotations = volume.metadata.annotations.as_ref();
     let by = annotations.and_then(|a| a.get(PROVISIONED_BY)).map(String::as_str);
     let spec = volume.spec.as_ref();

@@ -1,15 +1,19 @@
 //! What is in a volume: the files of configMap, secret, downwardAPI and projected volumes. Pure;
 //! tokens are fetched by the caller.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
+use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{
     ClusterTrustBundleProjection, ConfigMap, DownwardAPIVolumeFile, KeyToPath, Pod, Secret,
     ServiceAccountTokenProjection, Volume, VolumeProjection,
 };
 
 use super::atomic::{File, Files};
+use super::quota::{ProjectionQuota, file_bytes};
 use crate::pod::env::{Sources, field, resource_field};
+use crate::pod::limits::SetupError;
 use crate::pod::resources::pod_limits;
 use crate::pod::spec::NodeFacts;
 use crate::pod::{containers, namespace};
@@ -19,7 +23,7 @@ const TOKEN_MODE: u32 = 0o600;
 
 /// What a volume is.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum Kind<'a> {
     /// An empty directory; in memory, at most of so many bytes.
     Empty {
         /// Where its files are.
@@ -28,7 +32,7 @@ pub enum Kind {
         bytes: Option<i64>,
     },
     /// Files that the cluster gives.
-    Files(Files),
+    Files(Files<'a>),
     /// A path of the node, which must be of a type.
     Host {
         /// The path.
@@ -76,15 +80,17 @@ pub fn bundles(volume: &Volume) -> impl Iterator<Item = &ClusterTrustBundleProje
 ///
 /// # Errors
 /// When something it needs is not there, in Kubernetes' words; or it is of a kind we do not have.
-pub fn kind(
+/// Also fails if its files do not fit into `quota`.
+pub fn kind<'a>(
     pod: &Pod,
     volume: &Volume,
     node: &NodeFacts,
-    sources: &Sources,
+    sources: &'a Sources,
     tokens: &Tokens,
-) -> Result<Kind, String> {
+    quota: &mut ProjectionQuota,
+) -> Result<Kind<'a>, SetupError> {
     let fill = Fill { pod, node, sources, tokens };
-    let mut files = Files::new();
+    let mut files = Payload::new(&volume.name, quota);
     if let Some(v) = &volume.empty_dir {
         let limit = v.size_limit.as_ref();
         let bytes =
@@ -120,9 +126,41 @@ pub fn kind(
             fill.projection(source, mode, &mut files)?;
         }
     } else {
-        return Err("this kind of volume is not offered by this node".to_owned());
+        return Err("this kind of volume is not offered by this node".to_owned().into());
     }
-    Ok(Kind::Files(files))
+    Ok(Kind::Files(files.finish()))
+}
+
+/// Collects the files of one volume, and stops as soon as they exceed the pod's quota.
+struct Payload<'a, 'q> {
+    volume: &'q str,
+    quota: &'q mut ProjectionQuota,
+    files: Files<'a>,
+    available_bytes: usize,
+    /// Includes files that were replaced since, which bounds the work as well as the size.
+    used_bytes: usize,
+}
+
+impl<'a, 'q> Payload<'a, 'q> {
+    fn new(volume: &'q str, quota: &'q mut ProjectionQuota) -> Self {
+        let available_bytes = quota.available_bytes(volume);
+        Self { volume, quota, files: Files::new(), available_bytes, used_bytes: 0 }
+    }
+
+    fn insert(&mut self, path: &str, file: File<'a>) -> Result<(), SetupError> {
+        self.used_bytes += file_bytes(path, file.data.len());
+        if self.used_bytes > self.available_bytes {
+            return Err(self.quota.reject(self.volume).into());
+        }
+
+        self.files.insert(path.to_owned(), file);
+        Ok(())
+    }
+
+    fn finish(self) -> Files<'a> {
+        self.quota.record(self.volume, self.used_bytes);
+        self.files
+    }
 }
 
 /// The size of pages of a medium such as `HugePages-2Mi`: one that the pod asks for.
@@ -145,14 +183,14 @@ fn page_size(pod: &Pod, medium: &str) -> Result<String, String> {
     }
 }
 
-struct Fill<'a> {
-    pod: &'a Pod,
-    node: &'a NodeFacts,
+struct Fill<'a, 'p> {
+    pod: &'p Pod,
+    node: &'p NodeFacts,
     sources: &'a Sources,
-    tokens: &'a Tokens,
+    tokens: &'p Tokens,
 }
 
-impl Fill<'_> {
+impl<'a> Fill<'a, '_> {
     /// The keys of a ConfigMap or, if `secret`, of a Secret.
     fn keys(
         &self,
@@ -160,41 +198,44 @@ impl Fill<'_> {
         name: &str,
         items: Option<&[KeyToPath]>,
         (mode, optional): (i32, Option<bool>),
-        files: &mut Files,
-    ) -> Result<(), String> {
+        files: &mut Payload<'a, '_>,
+    ) -> Result<(), SetupError> {
         let (data, kind, lacks) = if secret {
-            let data = self.sources.secrets.get(name).map(secret_data);
+            let data = self.sources.secrets.get(name).map(|secret| Data::Secret(secret));
             (data, "secret", "references non-existent secret key")
         } else {
-            let data = self.sources.config_maps.get(name).map(config_map_data);
+            let data = self.sources.config_maps.get(name).map(|map| Data::ConfigMap(map));
             (data, "configmap", "configmap references non-existent config key")
         };
         let optional = optional == Some(true);
         let Some(data) = data else {
-            return if optional { Ok(()) } else { Err(format!("{kind} {name:?} not found")) };
+            return if optional {
+                Ok(())
+            } else {
+                Err(format!("{kind} {name:?} not found").into())
+            };
         };
-        choose(&data, items, mode, optional, |key| format!("{lacks}: {key}"), files)
+        choose(data, items, mode, optional, |key| format!("{lacks}: {key}"), files)
     }
 
     fn downward(
         &self,
         items: &[DownwardAPIVolumeFile],
         mode: i32,
-        files: &mut Files,
-    ) -> Result<(), String> {
+        files: &mut Payload<'a, '_>,
+    ) -> Result<(), SetupError> {
         for item in items {
             let text = if let Some(r) = &item.field_ref {
                 field(self.pod, &r.field_path, self.node, &self.sources.pod_ips)
                     .ok_or_else(|| format!("unsupported fieldPath: {}", r.field_path))?
             } else if let Some(r) = &item.resource_field_ref {
-                let spec = self.pod.spec.clone().unwrap_or_default();
-                let own = containers(&spec).map(|(_, c)| c).next();
+                let own = self.pod.spec.iter().flat_map(containers).map(|(_, c)| c).next();
                 own.and_then(|own| resource_field(self.pod, own, r, self.node))
                     .ok_or_else(|| format!("unsupported container resource : {}", r.resource))?
             } else {
                 String::new()
             };
-            files.insert(item.path.clone(), file(text.into_bytes(), item.mode.unwrap_or(mode)));
+            files.insert(&item.path, file(text.into_bytes(), item.mode.unwrap_or(mode)))?;
         }
         Ok(())
     }
@@ -203,8 +244,8 @@ impl Fill<'_> {
         &self,
         source: &VolumeProjection,
         mode: i32,
-        files: &mut Files,
-    ) -> Result<(), String> {
+        files: &mut Payload<'a, '_>,
+    ) -> Result<(), SetupError> {
         if let Some(v) = &source.config_map {
             self.keys(false, &v.name, v.items.as_deref(), (mode, v.optional), files)?;
         }
@@ -223,12 +264,12 @@ impl Fill<'_> {
             if user.is_some() || fs_group(self.pod).is_some() {
                 (token.mode, token.owner) = (TOKEN_MODE, user);
             }
-            files.insert(v.path.clone(), token);
+            files.insert(&v.path, token)?;
         }
         if let Some(v) = &source.cluster_trust_bundle
             && let Some(certificates) = self.tokens.get(&v.path)
         {
-            files.insert(v.path.clone(), file(certificates.clone(), mode));
+            files.insert(&v.path, file(certificates.clone(), mode))?;
         }
         Ok(())
     }
@@ -255,45 +296,63 @@ fn one_user(pod: &Pod) -> Option<u32> {
     }
 }
 
-type Data = BTreeMap<String, Vec<u8>>;
-
-fn config_map_data(map: &ConfigMap) -> Data {
-    let text = map.data.iter().flatten().map(|(k, v)| (k.clone(), v.clone().into_bytes()));
-    let binary = map.binary_data.iter().flatten().map(|(k, v)| (k.clone(), v.0.clone()));
-    text.chain(binary).collect()
+/// The keys and values of a ConfigMap or a Secret.
+#[derive(Clone, Copy)]
+enum Data<'a> {
+    ConfigMap(&'a ConfigMap),
+    Secret(&'a Secret),
 }
 
-fn secret_data(secret: &Secret) -> Data {
-    secret.data.iter().flatten().map(|(k, v)| (k.clone(), v.0.clone())).collect()
+impl<'a> Data<'a> {
+    fn text(self) -> Option<&'a BTreeMap<String, String>> {
+        match self {
+            Self::ConfigMap(map) => map.data.as_ref(),
+            Self::Secret(_) => None,
+        }
+    }
+
+    fn binary(self) -> Option<&'a BTreeMap<String, ByteString>> {
+        match self {
+            Self::ConfigMap(map) => map.binary_data.as_ref(),
+            Self::Secret(secret) => secret.data.as_ref(),
+        }
+    }
+
+    fn get(self, key: &str) -> Option<&'a [u8]> {
+        let binary = self.binary().and_then(|data| data.get(key)).map(|value| value.0.as_slice());
+        binary.or_else(|| Some(self.text()?.get(key)?.as_bytes()))
+    }
+
+    fn entries(self) -> impl Iterator<Item = (&'a String, &'a [u8])> {
+        let text = self.text().into_iter().flatten().map(|(key, value)| (key, value.as_bytes()));
+        let binary = self.binary().into_iter().flatten();
+        text.chain(binary.map(|(key, value)| (key, value.0.as_slice())))
+    }
 }
 
-fn choose(
-    data: &Data,
+fn choose<'a>(
+    data: Data<'a>,
     items: Option<&[KeyToPath]>,
     mode: i32,
     optional: bool,
     missing: impl Fn(&str) -> String,
-    files: &mut Files,
-) -> Result<(), String> {
+    files: &mut Payload<'a, '_>,
+) -> Result<(), SetupError> {
     let Some(items) = items.filter(|items| !items.is_empty()) else {
-        files.extend(data.iter().map(|(key, value)| (key.clone(), file(value.clone(), mode))));
-        return Ok(());
+        return data.entries().try_for_each(|(key, value)| files.insert(key, file(value, mode)));
     };
     for item in items {
         match data.get(&item.key) {
-            Some(value) => {
-                let file = file(value.clone(), item.mode.unwrap_or(mode));
-                files.insert(item.path.clone(), file);
-            }
+            Some(value) => files.insert(&item.path, file(value, item.mode.unwrap_or(mode)))?,
             None if optional => {}
-            None => return Err(missing(&item.key)),
+            None => return Err(missing(&item.key).into()),
         }
     }
     Ok(())
 }
 
-fn file(data: Vec<u8>, mode: i32) -> File {
-    File { data, mode: u32::try_from(mode).unwrap_or(0o644) & 0o777, owner: None }
+fn file<'a>(data: impl Into<Cow<'a, [u8]>>, mode: i32) -> File<'a> {
+    File { data: data.into(), mode: u32::try_from(mode).unwrap_or(0o644) & 0o777, owner: None }
 }
 
 #[cfg(test)]
@@ -302,7 +361,7 @@ mod tests {
 
     use super::*;
 
-    fn filled(volume: Value) -> Result<Kind, String> {
+    fn filled(volume: Value) -> Result<Kind<'static>, String> {
         let pod: Pod = serde_json::from_value(json!({
             "metadata": {"name": "web", "namespace": "d", "labels": {"a": "b"}},
             "spec": {"containers": [{"name": "c"}], "securityContext": {"runAsUser": 7}},
@@ -315,7 +374,9 @@ mod tests {
         };
         let volume: Volume = serde_json::from_value(volume).unwrap();
         let tokens = [("token".to_owned(), b"t".to_vec())].into();
-        kind(&pod, &volume, &NodeFacts::default(), &sources, &tokens)
+        let sources = Box::leak(Box::new(sources));
+        kind(&pod, &volume, &NodeFacts::default(), sources, &tokens, &mut ProjectionQuota::new(0))
+            .map_err(|error| error.to_string())
     }
 
     fn shown(volume: Value) -> Vec<String> {

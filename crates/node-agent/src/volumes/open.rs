@@ -12,6 +12,8 @@ use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat, openat2};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::stat::{Mode, mkdirat};
 
+use crate::pod::limits::{ENV_FILES_BYTES_MAX, LimitError, SUB_PATH_DEPTH_MAX, SetupError};
+
 /// The largest file that variables are read from.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
@@ -22,16 +24,26 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 pub fn env_files(
     container: &Container,
     volumes: &BTreeMap<String, PathBuf>,
-) -> Result<BTreeMap<(String, String), String>, String> {
+) -> Result<BTreeMap<(String, String), String>, SetupError> {
     let sources = container.env.iter().flatten().filter_map(|v| v.value_from.as_ref());
     let mut files = BTreeMap::new();
+    let mut total_bytes = 0;
     for file in sources.filter_map(|source| source.file_key_ref.as_ref()) {
+        let name = (file.volume_name.clone(), file.path.clone());
+        if files.contains_key(&name) {
+            continue;
+        }
+
         let missing =
             || format!("cannot find the volume {:?} referenced by FileKeyRef", file.volume_name);
         let volume = volumes.get(&file.volume_name).ok_or_else(missing)?;
         let text = read(volume, &file.path);
         let text = text.map_err(|error| format!("env file {:?}: {error}", file.path))?;
-        let name = (file.volume_name.clone(), file.path.clone());
+
+        total_bytes += text.as_ref().map_or(0, String::len);
+        if total_bytes > ENV_FILES_BYTES_MAX {
+            return Err(LimitError::size("the container's env files", ENV_FILES_BYTES_MAX).into());
+        }
         files.extend(text.map(|text| (name, text)));
     }
     Ok(files)
@@ -73,6 +85,9 @@ pub(super) fn sub_path(volume: &Path, below: &str, given: bool) -> Result<OwnedF
         .all(|part| matches!(part, Component::Normal(_) | Component::CurDir))
     {
         return Err(format!("subPath {below:?} must be a relative path without \"..\""));
+    }
+    if Path::new(below).components().count() > SUB_PATH_DEPTH_MAX {
+        return Err(format!("subPath has more than {SUB_PATH_DEPTH_MAX} components"));
     }
     let failed = |error: Errno| match error {
         Errno::EXDEV => format!("subPath {below:?} leads out of the volume"),

@@ -15,6 +15,7 @@ use tokio_util::sync::DropGuard;
 use wire::apiserver::watch_event::Type;
 
 use super::{Inbox, RESYNC, RETRY_FIRST, Shared, Worker};
+use crate::pod::limits::REFERENCED_OBJECTS_MAX;
 use crate::pod::{RuntimePod, namespace};
 use crate::volumes;
 
@@ -81,7 +82,8 @@ impl Worker {
         for (kind, names) in
             [(Kind::of::<ConfigMap>(), config_maps), (Kind::of::<Secret>(), secrets)]
         {
-            for name in names {
+            // A pod that references more does not start.
+            for name in names.into_iter().take(REFERENCED_OBJECTS_MAX) {
                 let watch = watches.entry((kind.clone(), Key::new(namespace(pod), name.as_str())));
                 let watch =
                     watch.or_insert_with_key(|object| self.shared.start_watch(object.clone()));
@@ -116,7 +118,7 @@ impl Worker {
         self.refreshed = Some(now);
         let ips = seen.sandboxes.first().map(|s| s.ips.clone()).unwrap_or_default();
         if let Err(error) = self.starter.volumes(pod, ips).await {
-            tracing::warn!(pod = self.uid, error, "volumes not refreshed");
+            tracing::warn!(pod = self.uid, %error, "volumes not refreshed");
             self.inbox.stale.store(true, Ordering::SeqCst);
         }
     }

@@ -120,6 +120,9 @@ impl Look<'_> {
         if let Some(held) = self.local.waiting.get(&container.name) {
             return waiting(&held.reason, &held.message);
         }
+        if self.local.exceeded_limit.is_some() {
+            return waiting(crate::pod::limits::POD_TOO_LARGE, "");
+        }
         let has_init = self.spec.init_containers.as_ref().is_some_and(|list| !list.is_empty());
         waiting(if has_init { "PodInitializing" } else { "ContainerCreating" }, "")
     }
