@@ -249,11 +249,16 @@ pub(crate) mod kinds {
 
     /// Writes into the selectors of a pod the values of its own labels that it names (KEP-3243, KEP-3633).
     fn own_labels(v: &mut Value) {
+        const LABEL_VALUE_BYTES_MAX: usize = 63;
+
         let labels = v["metadata"]["labels"].clone();
+        // Validation rejects a longer value later. Until then it must not be copied for every key.
+        let label =
+            |key: &str| labels.get(key).filter(|value| value.text().len() <= LABEL_VALUE_BYTES_MAX);
         let merge = |term: &mut Value| {
             for (keys, operator) in [("matchLabelKeys", "In"), ("mismatchLabelKeys", "NotIn")] {
                 let own = term[keys].items().iter().map(Value::text);
-                let own = own.filter_map(|key| Some((key.to_owned(), labels.get(key)?.clone())));
+                let own = own.filter_map(|key| Some((key.to_owned(), label(key)?.clone())));
                 let more = own.map(|(key, value)| {
                     crate::json!({"key": key, "operator": operator, "values": [value]})
                 });
@@ -461,5 +466,16 @@ mod tests {
         none.set_at(&["status", "devices"], both);
         forget_given_back(&mut none, &old);
         assert!(none["status"]["devices"].is_null());
+    }
+
+    #[test]
+    fn oversized_label_value_is_not_copied_into_selectors() {
+        let term = crate::json!({"labelSelector": {}, "matchLabelKeys": ["v", "v"]});
+        let mut pod = crate::json!({"spec": {"topologySpreadConstraints": [term.clone()]}});
+        pod.set_at(&["metadata", "labels", "v"], "x".repeat(1000));
+
+        kinds::pod_create(&mut pod);
+
+        assert_eq!(pod["spec"]["topologySpreadConstraints"].items()[0], term);
     }
 }

@@ -40,6 +40,7 @@ use tokio_util::sync::CancellationToken;
 
 mod config;
 pub mod controllers;
+mod creation_limits;
 mod kept;
 pub mod pods;
 pub mod revisions;

@@ -13,6 +13,9 @@ use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 const SPECIFICATION: &str = "1.1.0";
 /// Aliases followed for one question.
 const ALIASES_MAX: usize = 8;
+/// Most combinations of an endpoint and a port that get SRV records for one headless Service. No
+/// DNS message can hold that many. Further endpoints still get their address records.
+const SRV_TARGETS_MAX: usize = 16_384;
 
 /// What a record says. Names are in lower case and without the last dot.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -216,7 +219,8 @@ impl Zone {
         if old != records {
             self.serial = self.serial.wrapping_add(1);
         }
-        for (name, data) in old {
+        // In reverse, so that each record is found at the end of its name's list.
+        for (name, data) in old.into_iter().rev() {
             self.remove(&name, data.as_ref());
         }
         for (name, data) in &records {
@@ -250,7 +254,7 @@ impl Zone {
 
     fn remove(&mut self, name: &str, data: Option<&Data>) {
         if let (Some(node), Some(data)) = (self.nodes.get_mut(name), data)
-            && let Some(at) = node.data.iter().position(|d| d == data)
+            && let Some(at) = node.data.iter().rposition(|d| d == data)
         {
             node.data.remove(at);
         }
@@ -439,6 +443,7 @@ fn of_endpoints(
     headless: bool,
 ) -> BTreeSet<(String, Option<Data>)> {
     let mut found = BTreeSet::new();
+    let mut srv_targets = 0;
     for slice in slices {
         let all = slice.endpoints.iter().flatten();
         for endpoint in all.filter(|e| ready(e) && (headless || e.hostname.is_some())) {
@@ -455,7 +460,8 @@ fn of_endpoints(
                 continue;
             }
             found.insert((own.to_owned(), Some(address(ip))));
-            for port in slice.ports.iter().flatten() {
+            for port in slice.ports.iter().flatten().take(SRV_TARGETS_MAX - srv_targets) {
+                srv_targets += 1;
                 let Some(number) = port.port.and_then(|p| u16::try_from(p).ok()) else { continue };
                 for name in port_names(port.name.as_deref(), port.protocol.as_deref(), own) {
                     found.insert((name, Some(Data::Srv { port: number, target: target.clone() })));
@@ -624,5 +630,22 @@ mod tests {
         zone.set_service("ns", "round", Some(&round), &[]);
         let reply = ask(&zone, "round.ns.svc.cluster.local", Wanted::A);
         assert_eq!(reply.matches("CNAME").count(), ALIASES_MAX + 1);
+    }
+
+    #[test]
+    fn srv_records_of_a_headless_service_are_limited() {
+        let endpoint = |n| json!({"addresses": [format!("10.244.0.{n}")]});
+        let mut slice = slice("IPv4", (1..=100).map(endpoint).collect());
+        let ports: Value =
+            (1..=1000).map(|n| json!({"name": format!("p{n}"), "port": n})).collect();
+        slice.ports = serde_json::from_value(ports).unwrap();
+
+        let records = of_endpoints("web", &[&slice], true);
+
+        let count = |wanted: Wanted| {
+            records.iter().flat_map(|(_, data)| data).filter(|data| wanted.takes(data)).count()
+        };
+        assert_eq!(count(Wanted::Srv), 2 * SRV_TARGETS_MAX);
+        assert_eq!(count(Wanted::A), 2 * 100);
     }
 }

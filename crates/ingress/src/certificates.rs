@@ -28,26 +28,33 @@ impl Certificates {
         // The first that names a host has the last word.
         for ingress in ingresses.iter().rev() {
             let place = ingress.metadata.namespace.as_deref().unwrap_or_default();
+            // Entries can repeat a Secret thousands of times, so each is parsed once.
+            let mut parsed = HashMap::new();
+            let mut key_for_rules = None;
             for tls in ingress.spec.iter().flat_map(|spec| spec.tls.iter().flatten()) {
                 let Some(name) = &tls.secret_name else { continue };
                 let Some(secret) = cache.get::<Secret>(place, name) else { continue };
-                match certified(&secret) {
-                    Ok(key) if tls.hosts.as_ref().is_none_or(Vec::is_empty) => {
-                        let rules =
-                            ingress.spec.iter().flat_map(|spec| spec.rules.iter().flatten());
-                        let own = rules.filter_map(|rule| Some(rule.host.as_ref()?.to_lowercase()));
-                        unnamed.extend(own.map(|host| (host, key.clone())));
-                        hosts.insert(ANY.to_owned(), key);
-                    }
-                    Ok(key) => {
-                        let named = tls.hosts.iter().flatten().map(|host| host.to_lowercase());
-                        hosts.extend(named.map(|host| (host, key.clone())));
-                    }
-                    Err(error) => {
+                let key = parsed.entry(name).or_insert_with(|| {
+                    let warn = |error: &anyhow::Error| {
                         let error = format!("{error:#}");
                         tracing::warn!(namespace = place, name, error, "certificate of no use");
-                    }
+                    };
+                    certified(&secret).inspect_err(warn).ok()
+                });
+                let Some(key) = key else { continue };
+
+                if tls.hosts.as_ref().is_none_or(Vec::is_empty) {
+                    key_for_rules = Some(key.clone());
                 }
+                let named = tls.hosts.iter().flatten().map(|host| host.to_lowercase());
+                hosts.extend(named.map(|host| (host, key.clone())));
+            }
+
+            if let Some(key) = key_for_rules {
+                let rules = ingress.spec.iter().flat_map(|spec| spec.rules.iter().flatten());
+                let own = rules.filter_map(|rule| Some(rule.host.as_ref()?.to_lowercase()));
+                unnamed.extend(own.map(|host| (host, key.clone())));
+                hosts.insert(ANY.to_owned(), key);
             }
         }
         // One without hosts is first for those of its own Ingress that have no other.

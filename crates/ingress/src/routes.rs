@@ -23,6 +23,8 @@ const REDIRECT: &str = "ironclad.io/ssl-redirect";
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 /// As good as none, and a time that clocks can tell.
 const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
+/// Endpoints of all distinct backends of one Ingress. Backends beyond that get none.
+const INGRESS_ENDPOINTS_MAX: usize = 100_000;
 
 /// The pods behind a path, and how they are asked.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -161,6 +163,53 @@ impl World<'_> {
     }
 }
 
+/// The backends of one Ingress. Paths that name the same Service port share one list of endpoints.
+struct IngressBackends<'a> {
+    ingress: &'a Ingress,
+    world: &'a World<'a>,
+    resolved: BTreeMap<BackendKey<'a>, Arc<Backend>>,
+    endpoints: usize,
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct BackendKey<'a> {
+    service: &'a str,
+    port_name: Option<&'a str>,
+    port_number: Option<i32>,
+}
+
+impl<'a> IngressBackends<'a> {
+    fn new(ingress: &'a Ingress, world: &'a World<'a>) -> Self {
+        Self { ingress, world, resolved: BTreeMap::new(), endpoints: 0 }
+    }
+
+    fn resolve(&mut self, reference: &'a IngressBackend) -> Option<Arc<Backend>> {
+        let service = reference.service.as_ref()?;
+        let port = service.port.as_ref()?;
+        let key = BackendKey {
+            service: &service.name,
+            port_name: port.name.as_deref(),
+            port_number: port.number,
+        };
+        if let Some(backend) = self.resolved.get(&key) {
+            return Some(backend.clone());
+        }
+
+        let slices = if self.endpoints < INGRESS_ENDPOINTS_MAX { self.world.slices } else { &[] };
+        let backend = Arc::new(World { slices, ..*self.world }.backend(self.ingress, reference)?);
+        self.endpoints += backend.endpoints.len();
+        if !slices.is_empty() && self.endpoints >= INGRESS_ENDPOINTS_MAX {
+            tracing::warn!(
+                ingress = backend.ingress,
+                "too many endpoints; ignoring further backends"
+            );
+        }
+
+        self.resolved.insert(key, backend.clone());
+        Some(backend)
+    }
+}
+
 impl Routes {
     /// What our `ingresses` ask for.
     #[must_use]
@@ -168,17 +217,17 @@ impl Routes {
         let mut routes = Self::default();
         for ingress in ingresses {
             let Some(spec) = &ingress.spec else { continue };
-            let default = spec.default_backend.as_ref().and_then(|b| world.backend(ingress, b));
-            let default = default.map(Arc::new);
+            let mut backends = IngressBackends::new(ingress, world);
+            let default = spec.default_backend.as_ref().and_then(|b| backends.resolve(b));
             for rule in spec.rules.iter().flatten() {
                 let host = rule.host.clone().unwrap_or_default().to_lowercase();
                 let paths = routes.hosts.entry(host).or_default();
                 for path in rule.http.iter().flat_map(|http| http.paths.iter()) {
-                    let Some(backend) = world.backend(ingress, &path.backend) else { continue };
+                    let Some(backend) = backends.resolve(&path.backend) else { continue };
                     paths.push(Path {
                         exact: path.path_type == "Exact",
                         path: path.path.clone().unwrap_or_else(|| "/".to_owned()),
-                        backend: Arc::new(backend),
+                        backend,
                     });
                 }
                 // What a host's rules leave over.
@@ -329,5 +378,13 @@ mod tests {
             let parsed: Ingress = serde_json::from_value(ingress.clone()).unwrap();
             assert_eq!(is_ours(&parsed, &classes), ours, "{ingress}");
         }
+    }
+
+    #[test]
+    fn paths_to_the_same_service_port_share_their_endpoints() {
+        let routes =
+            routes(&[json!({"rules": [rule("h", &[("Exact", "/1", "a"), ("Exact", "/2", "a")])]})]);
+
+        assert!(Arc::ptr_eq(routes.find("h", "/1").unwrap(), routes.find("h", "/2").unwrap()));
     }
 }

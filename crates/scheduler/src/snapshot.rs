@@ -143,6 +143,9 @@ pub struct Class {
     total: usize,
 }
 
+/// From this number of topologies on, only keys that some node has get one of their own.
+const TOPOLOGIES_MAX: usize = 256;
+
 /// The values of one label among the nodes.
 #[derive(Debug, Default)]
 pub struct Topology {
@@ -249,6 +252,16 @@ impl Snapshot {
         if let Some(number) = self.topologies.iter().position(|t| t.key == key) {
             return number;
         }
+
+        // Topologies are never freed, and one pod can name thousands of keys. All keys that no node
+        // has behave alike, so the surplus ones share the topology of the empty key.
+        let is_surplus = self.topologies.len() >= TOPOLOGIES_MAX
+            && !key.is_empty()
+            && self.nodes().all(|(_, node)| node.label(key).is_none());
+        if is_surplus {
+            return self.topology_number("");
+        }
+
         let mut topology = Topology { key: key.to_owned(), ..Topology::default() };
         for (id, state) in self.nodes() {
             topology.read(id, state.label(key));
@@ -583,5 +596,17 @@ mod tests {
         assert_eq!(snapshot.topology(z).of, [Some(1)]);
         snapshot.remove_node("n");
         assert_eq!(snapshot.topology(z).of, [None]);
+    }
+
+    #[test]
+    fn keys_that_no_node_has_do_not_accumulate() {
+        let mut snapshot = Snapshot::default();
+
+        for n in 0..1000 {
+            let number = snapshot.topology_number(&format!("key-{n}"));
+            assert_eq!(snapshot.topology(number).domains(), 0);
+        }
+
+        assert_eq!(snapshot.topologies.len(), TOPOLOGIES_MAX + 1);
     }
 }

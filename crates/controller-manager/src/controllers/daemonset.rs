@@ -16,6 +16,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use parking_lot::Mutex;
 use serde_json::json;
 
+use crate::creation_limits::CreationBatch;
 use crate::pods::{
     adopters, available_in, claim, inherited, is_controlled, is_ready, orphans, phase, picks, share,
 };
@@ -197,11 +198,12 @@ impl Controller for DaemonSets {
             plan =
                 plan.push(Action::delete(pod).announce(set, "SuccessfulDelete", "Deleted pod: {}"));
         }
-        plan = plan.each(create.into_iter().take(BURST_PODS), |node| {
+        let creations = create.into_iter().take(BURST_PODS).map(|node| {
             Action::create(&turn.pod(node))
                 .announce(set, "SuccessfulCreate", "Created pod: {}")
                 .or_warn("FailedCreate", "Error creating: {}")
         });
+        plan.actions.extend(CreationBatch::default().fill(creations));
         if let Some(wait) = wait {
             plan = plan.requeue_after(Duration::from_secs(wait.unsigned_abs()));
         }

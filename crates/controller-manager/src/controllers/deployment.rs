@@ -160,6 +160,11 @@ pub(crate) fn replicas(set: &ReplicaSet) -> i32 {
     set.spec.as_ref().and_then(|s| s.replicas).unwrap_or(1)
 }
 
+/// Returns the sum of the sets' `spec.replicas`, each of which can be `i32::MAX`.
+fn total_replicas<'a>(sets: impl IntoIterator<Item = &'a Arc<ReplicaSet>>) -> i32 {
+    sets.into_iter().map(|set| replicas(set)).fold(0, i32::saturating_add)
+}
+
 pub(crate) fn available(set: &ReplicaSet) -> i32 {
     set.status.as_ref().and_then(|s| s.available_replicas).unwrap_or(0)
 }
@@ -249,7 +254,7 @@ pub(crate) fn margins(spec: &DeploymentSpec) -> (i32, i32) {
 fn resize(seen: &Seen, set: &ReplicaSet, count: i32) -> Option<[Action; 2]> {
     let spec = seen.deployment.spec.as_ref()?;
     let wanted = spec.replicas.unwrap_or(1);
-    let maximum = wanted + margins(spec).0;
+    let maximum = wanted.saturating_add(margins(spec).0);
     let now = replicas(set);
     let marked =
         annotation(set, DESIRED) == Some(wanted) && annotation(set, MAXIMUM) == Some(maximum);
@@ -281,7 +286,7 @@ fn roll(plan: Plan, seen: &Seen, spec: &DeploymentSpec) -> Plan {
     let deployment = &*seen.deployment;
     let wanted = spec.replicas.unwrap_or(1);
     let (surge, unavailable) = margins(spec);
-    let total: i32 = seen.sets.iter().map(|set| replicas(set)).sum();
+    let total = total_replicas(&seen.sets);
     let recreate = spec.strategy.as_ref().and_then(|s| s.type_.as_deref()) == Some("Recreate");
     let Some(new) = newest(deployment, &seen.sets) else {
         let old = seen.sets.iter();
@@ -290,7 +295,7 @@ fn roll(plan: Plan, seen: &Seen, spec: &DeploymentSpec) -> Plan {
         if recreate && (total > 0 || seen.old_pods) {
             return plan;
         }
-        let first = (wanted + surge - total).clamp(0, wanted);
+        let first = (wanted.saturating_add(surge) - total).clamp(0, wanted);
         return create(plan, seen, spec, first);
     };
     let plan = number(plan, seen, new);
@@ -303,8 +308,8 @@ fn roll(plan: Plan, seen: &Seen, spec: &DeploymentSpec) -> Plan {
         let waiting = old.iter().any(|set| replicas(set) > 0) || seen.old_pods;
         return if waiting { plan } else { tidied(resized(plan, seen, new, wanted)) };
     }
-    let room = wanted + surge - total;
-    let count = (replicas(new) + room.max(0)).min(wanted);
+    let room = wanted.saturating_add(surge) - total;
+    let count = replicas(new).saturating_add(room.max(0)).min(wanted);
     if count != replicas(new) || replicas(new) > wanted {
         return resized(plan, seen, new, count.min(wanted));
     }
@@ -322,7 +327,7 @@ fn shrink(
     total: i32,
 ) -> Plan {
     let missing_new = (replicas(new) - available(new)).max(0);
-    let mut spare = (total - minimum - missing_new).max(0);
+    let mut spare = (total - minimum).saturating_sub(missing_new).max(0);
     let mut counts: Vec<i32> = old.iter().map(|set| replicas(set)).collect();
     for (set, count) in old.iter().zip(&mut counts) {
         let broken = (*count - available(set)).clamp(0, spare);
@@ -367,32 +372,32 @@ fn scale(plan: Plan, seen: &Seen) -> Plan {
         // The old ones are on their way to nothing: it is only noted.
         return running.iter().fold(plan, |plan, set| resized(plan, seen, set, replicas(set)));
     }
-    let allowed = if wanted > 0 { wanted + margins(spec).0 } else { 0 };
-    let more = allowed - running.iter().map(|set| replicas(set)).sum::<i32>();
+    let allowed = if wanted > 0 { wanted.saturating_add(margins(spec).0) } else { 0 };
+    let more = allowed - total_replicas(running.iter().copied());
     // The largest first: it gets what rounding leaves over. Of two alike the newer grows and the older shrinks.
     if more > 0 {
         running.reverse();
     }
     running.sort_by_key(|set| std::cmp::Reverse(replicas(set)));
     let before = seen.deployment.status.as_ref().and_then(|s| s.replicas);
-    let mut given = 0;
+    let mut given: i32 = 0;
     let mut counts: Vec<i32> = Vec::with_capacity(running.len());
     for set in &running {
         let maximum = annotation(set, MAXIMUM).filter(|m| *m > 0).or(before).unwrap_or(0).max(1);
         let exact = i64::from(replicas(set)) * i64::from(allowed);
         let share = (2 * exact + i64::from(maximum)) / (2 * i64::from(maximum));
         let share = i32::try_from(share).unwrap_or(i32::MAX) - replicas(set);
-        let left = more - given;
+        let left = more.saturating_sub(given);
         let share = match more.cmp(&0) {
             Ordering::Greater => share.min(left),
             Ordering::Less => share.max(left),
             Ordering::Equal => 0,
         };
-        given += share;
+        given = given.saturating_add(share);
         counts.push(replicas(set) + share);
     }
     if let Some(first) = counts.first_mut() {
-        *first = (*first + more - given).max(0);
+        *first = first.saturating_add(more.saturating_sub(given)).max(0);
     }
     running.iter().zip(counts).fold(plan, |plan, (set, count)| resized(plan, seen, set, count))
 }
@@ -418,7 +423,7 @@ fn create(plan: Plan, seen: &Seen, spec: &DeploymentSpec, count: i32) -> Plan {
     let wanted = spec.replicas.unwrap_or(1);
     annotations.insert(REVISION.into(), number.clone());
     annotations.insert(DESIRED.into(), wanted.to_string());
-    annotations.insert(MAXIMUM.into(), (wanted + margins(spec).0).to_string());
+    annotations.insert(MAXIMUM.into(), (wanted.saturating_add(margins(spec).0)).to_string());
     let mut set = ReplicaSet::default();
     let name = set_name(deployment);
     set.metadata.name = Some(name.clone());

@@ -16,6 +16,7 @@ use k8s_openapi::api::resource::v1::{
 };
 use serde_json::{Value, json};
 
+use crate::creation_limits::{CreationBatch, json_bytes};
 use crate::pods::is_ended;
 
 pub mod taints;
@@ -26,6 +27,8 @@ const POD_CLAIM: &str = "resource.kubernetes.io/pod-claim-name";
 const FINALIZER: &str = "resource.kubernetes.io/delete-protection";
 /// Pods that can share a claim.
 const CONSUMERS_MAX: usize = 256;
+/// Total size, as JSON, of the claims that are created from templates for one pod.
+const POD_CLAIMS_BYTES_MAX: usize = 16 << 20;
 /// What the API server adds five letters and a hyphen to.
 const PREFIX_BYTES_MAX: usize = 57;
 
@@ -112,7 +115,16 @@ impl Controller for PodClaims {
 
     fn reconcile(seen: &SeenPod, _: Timestamp) -> Plan {
         let pod = &*seen.pod;
+        if seen.claims_are_too_large() {
+            let message = format!(
+                "The pod's ResourceClaims would exceed the limit of {POD_CLAIMS_BYTES_MAX} bytes"
+            );
+            let event = Action::event(pod, "Warning", "FailedResourceClaimCreation", message);
+            return Plan::new().push(event);
+        }
+
         let mut plan = Plan::new();
+        let mut batch = CreationBatch::default();
         let mut noted: BTreeMap<&str, &str> = BTreeMap::new();
         for wanted in claims(pod) {
             let Some(template) = &wanted.resource_claim_template_name else { continue };
@@ -122,8 +134,9 @@ impl Controller for PodClaims {
             }
             let named =
                 |t: &&Arc<ResourceClaimTemplate>| t.metadata.name.as_ref() == Some(template);
-            plan = plan.push(match seen.templates.iter().find(named) {
-                Some(template) => Action::create(&claim_of(pod, wanted, template)),
+            let action = match seen.templates.iter().find(named) {
+                Some(_) if batch.is_full() => continue,
+                Some(template) => batch.add(Action::create(&claim_of(pod, wanted, template))),
                 None => {
                     let text = format!(
                         "PodResourceClaim {}: resource claim template {template:?}: \
@@ -132,7 +145,8 @@ impl Controller for PodClaims {
                     );
                     Action::event(pod, "Warning", "FailedResourceClaimCreation", text)
                 }
-            });
+            };
+            plan = plan.push(action);
         }
         let statuses = pod.status.as_ref().and_then(|s| s.resource_claim_statuses.as_deref());
         let known: BTreeMap<&str, &str> = statuses
@@ -169,6 +183,16 @@ impl Controller for PodClaims {
 }
 
 impl SeenPod {
+    /// Returns whether the claims from the pod's templates exceed [`POD_CLAIMS_BYTES_MAX`].
+    fn claims_are_too_large(&self) -> bool {
+        // `templates` has one entry for each claim, also if several claims use the same template.
+        let mut bytes = 0;
+        self.templates.iter().any(|template| {
+            bytes += json_bytes(&template.spec);
+            bytes > POD_CLAIMS_BYTES_MAX
+        })
+    }
+
     /// The claim that was made for one of the pod's.
     fn made_for(&self, wanted: &PodResourceClaim) -> Option<&Arc<ResourceClaim>> {
         self.claims.iter().find(|claim| {

@@ -110,7 +110,13 @@ impl Controller for Disruptions {
             }
             scales.extend(found);
         }
-        Some(Seen { budget, pods, wanted: scales.into_values().sum(), doubt, again })
+        Some(Seen {
+            budget,
+            pods,
+            wanted: scales.into_values().fold(0, i32::saturating_add),
+            doubt,
+            again,
+        })
     }
 
     fn reconcile(seen: &Seen, now: Timestamp) -> Plan {

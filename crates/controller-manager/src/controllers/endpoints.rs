@@ -24,6 +24,8 @@ const MANAGER: &str = "endpoint-controller";
 const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
 /// Addresses of one Endpoints object.
 const ENDPOINTS_MAX: usize = 1000;
+/// Most combinations of a pod and a port that are published for one Service.
+const POD_PORTS_MAX: usize = 100_000;
 
 /// When the first change came that a write tells of: proxies measure by it how late they are.
 pub(super) const TRIGGER_TIME: &str = "endpoints.kubernetes.io/last-change-trigger-time";
@@ -68,6 +70,12 @@ pub(super) fn selected(cache: &Cache, service: &Service) -> Option<Vec<Arc<Pod>>
         selector.iter().all(|(k, v)| labels.and_then(|l| l.get(k)) == Some(v))
     });
     Some(pods)
+}
+
+/// Returns how many pods can be published for a Service. Each costs work for every port.
+pub(super) fn published_pods_max(service: &Service) -> usize {
+    let ports = service.spec.as_ref().and_then(|spec| spec.ports.as_ref()).map_or(0, Vec::len);
+    (POD_PORTS_MAX / ports.max(1)).max(1)
 }
 
 /// The pod's address of a family, `IPv4` or `IPv6`.
@@ -306,8 +314,9 @@ fn subsets(seen: &Seen) -> (Vec<EndpointSubset>, bool) {
         .filter(|pod| publishes_unready(service) || pod.metadata.deletion_timestamp.is_none())
         .collect();
     pods.sort_by_cached_key(|pod| address(pod));
-    let cut = pods.len() > ENDPOINTS_MAX;
-    for pod in pods.into_iter().take(ENDPOINTS_MAX) {
+    let limit = ENDPOINTS_MAX.min(published_pods_max(service));
+    let cut = pods.len() > limit;
+    for pod in pods.into_iter().take(limit) {
         let entry = EndpointAddress {
             ip: address(pod).unwrap_or_default(),
             hostname: hostname(service, pod),

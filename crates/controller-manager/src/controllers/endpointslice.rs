@@ -3,11 +3,12 @@
 //! A change touches as few slices as it can ([`settle`]), since each is sent to every node. [`hints`] says which zone or node
 //! an endpoint is meant for; [`mirroring`] makes slices of Endpoints that somebody wrote.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use client::act::{Op, controlled_by};
 use client::cache::Changed;
+use client::transport::Object;
 use client::{Action, Cache, Controller, Key, Plan, Wake};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
@@ -16,8 +17,9 @@ use serde_json::{Value, json};
 
 use super::endpoints::{
     HEADLESS, Heard, Ports, TRIGGER_TIME, address, families, headless, hostname, ports_of,
-    publishes_unready, reference, selected, services_of,
+    published_pods_max, publishes_unready, reference, selected, services_of,
 };
+use crate::creation_limits::json_bytes;
 use crate::pods::{is_ended, is_ready};
 
 pub(crate) mod hints;
@@ -28,6 +30,10 @@ const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 const MANAGER: &str = "endpointslice-controller.k8s.io";
 /// Endpoints of one slice.
 const SLICE_ENDPOINTS_MAX: usize = 100;
+/// Slices of one Service.
+const SLICES_MAX: usize = 2000;
+/// Total size, as JSON, of the metadata and ports that each slice of a Service repeats.
+const REPEATED_BYTES_MAX: usize = 8 << 20;
 const ZONE: &str = "topology.kubernetes.io/zone";
 
 /// A Service, the pods it selects with their nodes, and the slices there are.
@@ -95,10 +101,19 @@ impl Controller for EndpointSlices {
         if service.spec.as_ref().and_then(|s| s.type_.as_deref()) == Some("ExternalName") {
             return Plan::new();
         }
+
+        let mut pods: Vec<_> = seen.pods.iter().filter(|(pod, _)| !is_ended(pod)).collect();
+        let pods_max = published_pods_max(service);
+        let mut is_truncated = pods.len() > pods_max;
+        if is_truncated {
+            pods.sort_by_key(|&(pod, _)| (!counts_as_ready(service, pod), &pod.metadata.name));
+            pods.truncate(pods_max);
+        }
+
         let mut groups: BTreeMap<(String, Ports), Vec<Endpoint>> = BTreeMap::new();
         for family in families(service) {
             let mut endpoints = Vec::new();
-            for (pod, node) in seen.pods.iter().filter(|(pod, _)| !is_ended(pod)) {
+            for (pod, node) in &pods {
                 let Some(ip) = address(pod, &family) else { continue };
                 endpoints
                     .push((ports_of(service, pod), endpoint(service, pod, node.as_deref(), ip)));
@@ -120,14 +135,16 @@ impl Controller for EndpointSlices {
         let mut form = form(service);
         form.metadata.annotations =
             triggered(seen).map(|at| BTreeMap::from([(TRIGGER_TIME.to_owned(), at)]));
-        let mut plan = settle(&seen.slices, wanted.collect(), &form);
+        let mut wanted = wanted.collect();
+        is_truncated |= truncate_to_slice_limits(&mut wanted, &form);
+        let mut plan = settle(&seen.slices, wanted, &form);
         let creates = plan.actions.iter().any(|action| matches!(action.op, Op::Create { .. }));
         if creates && service.metadata.deletion_timestamp.is_some() {
             // It serves until it is gone, but new slices would only be collected again.
             plan.actions
                 .retain(|action| !matches!(action.op, Op::Create { .. } | Op::Delete { .. }));
         }
-        plan
+        plan.maybe(is_truncated.then(|| truncation_warning(service)))
     }
 }
 
@@ -203,6 +220,41 @@ struct Wanted {
     endpoints: Vec<Endpoint>,
 }
 
+/// Drops the endpoints that exceed [`SLICES_MAX`] or [`REPEATED_BYTES_MAX`], and returns whether
+/// there were any. Every slice repeats the metadata of `form` and the ports of its group.
+fn truncate_to_slice_limits(wanted: &mut Vec<Wanted>, form: &EndpointSlice) -> bool {
+    let metadata_bytes = json_bytes(&form.metadata);
+    let mut slices_left = SLICES_MAX;
+    let mut bytes_left = REPEATED_BYTES_MAX;
+    let mut is_truncated = false;
+
+    wanted.retain_mut(|group| {
+        let slice_bytes = metadata_bytes + json_bytes(&group.ports);
+        let needed = group.endpoints.len().div_ceil(SLICE_ENDPOINTS_MAX).max(1);
+        let granted = needed.min(slices_left).min(bytes_left / slice_bytes);
+
+        slices_left -= granted;
+        bytes_left -= granted * slice_bytes;
+        is_truncated |= granted < needed;
+        group.endpoints.truncate(granted * SLICE_ENDPOINTS_MAX);
+        granted > 0
+    });
+    is_truncated
+}
+
+fn truncation_warning<T: Object>(owner: &T) -> Action {
+    let message = "Some endpoints are not published, because the EndpointSlices would be too \
+                   large. Use fewer ports, labels or endpoints.";
+    Action::event(owner, "Warning", "TooManyEndpoints", message)
+}
+
+/// Name, protocol, number and application protocol of a port, in a form that can be sorted.
+type PortKey<'a> = (&'a Option<String>, &'a Option<String>, Option<i32>, &'a Option<String>);
+
+fn port_key(port: &EndpointPort) -> PortKey<'_> {
+    (&port.name, &port.protocol, port.port, &port.app_protocol)
+}
+
 /// What an endpoint is known by while what is said of it changes.
 fn identity(endpoint: &Endpoint) -> (Vec<String>, Option<String>) {
     let uid = endpoint.target_ref.as_ref().and_then(|target| target.uid.clone());
@@ -215,11 +267,12 @@ fn settle(slices: &[Arc<EndpointSlice>], wanted: Vec<Wanted>, form: &EndpointSli
     let mut left: Vec<&Arc<EndpointSlice>> = slices.iter().collect();
     let mut plan = Plan::new();
     for group in wanted {
+        let group_ports: BTreeSet<_> = group.ports.iter().map(port_key).collect();
         let alike = |slice: &EndpointSlice| {
             let ports = slice.ports.as_deref().unwrap_or_default();
             slice.address_type == group.family
                 && ports.len() == group.ports.len()
-                && ports.iter().all(|port| group.ports.contains(port))
+                && ports.iter().all(|port| group_ports.contains(&port_key(port)))
         };
         let (same, others) = left.into_iter().partition(|slice| alike(slice));
         left = others;

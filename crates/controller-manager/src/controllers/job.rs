@@ -18,15 +18,18 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use serde_json::{Value, json};
 
 use self::strays::{tracked, tracking, untrack};
+use crate::creation_limits::{CreationBatch, PendingPodLimit};
 use crate::pods::{
     adopters, claim, inherited, is_active, is_ended, is_ready, orphans, phase, picks,
     rank_for_deletion,
 };
 use conditions::Conditions;
+use index_set::IndexSet;
 use policy::Verdict;
 
 mod backoff;
 mod conditions;
+mod index_set;
 mod indexes;
 mod policy;
 pub mod strays;
@@ -158,8 +161,8 @@ struct Counts {
     release: Vec<Arc<Pod>>,
     uncounted_succeeded: Vec<String>,
     uncounted_failed: Vec<String>,
-    completed: BTreeSet<i32>,
-    failed_indexes: BTreeSet<i32>,
+    completed: IndexSet,
+    failed_indexes: IndexSet,
     /// A pod that by the policy fails the whole.
     fatal: Option<String>,
 }
@@ -281,7 +284,9 @@ impl<'a> Turn<'a> {
             if counts.uncounted_failed.contains(&uid) {
                 // It has counted as failed since its deletion began.
             } else if self.indexed() {
-                counts.completed.extend(index);
+                if let Some(index) = index {
+                    counts.completed.insert(index);
+                }
             } else if !counts.uncounted_succeeded.contains(&uid) {
                 if counts.uncounted_succeeded.len() >= UNCOUNTED_MAX {
                     return;
@@ -303,7 +308,7 @@ impl<'a> Turn<'a> {
             let failures = indexes::failures_before(pod) + i32::from(verdict != Verdict::Ignore);
             if verdict == Verdict::FailIndex || failures > limit {
                 counts.failed_indexes.insert(index);
-            } else if !self.replaced(pod, index) && !counts.completed.contains(&index) && !dying {
+            } else if !self.replaced(pod, index) && !counts.completed.contains(index) && !dying {
                 // Its failures are known from it until another one carries them on.
                 return;
             }
@@ -458,13 +463,21 @@ impl<'a> Turn<'a> {
         if missing == 0 {
             return plan;
         }
+
+        let limit = PendingPodLimit::new(self.pods, &self.spec.template);
+        if let Some(warning) = limit.warning(self.job) {
+            return plan.push(warning);
+        }
+        let missing = missing.min(limit.available());
+
         if self.indexed() {
             return self.fill_indexes(plan, counts, missing);
         }
         if let Some(wait) = self.backoff(None) {
             return plan.requeue_after(wait);
         }
-        plan.each(0..missing, |_| self.create(None))
+        // The clones share one pod.
+        plan.each(std::iter::repeat_n(self.create(None), missing), |create| create)
     }
 
     fn fill_indexes(&self, plan: Plan, counts: &Counts, missing: usize) -> Plan {
@@ -478,15 +491,13 @@ impl<'a> Turn<'a> {
             .filter(|p| !is_ended(p) && !self.has_failed(p))
             .filter_map(|p| indexes::of(p))
             .collect();
-        let open = (0..self.completions()).filter(|index| {
-            !busy.contains(index)
-                && !counts.completed.contains(index)
-                && !counts.failed_indexes.contains(index)
-        });
+        let finished = counts.completed.union(&counts.failed_indexes);
+        let open = finished.missing_below(self.completions()).filter(|index| !busy.contains(index));
+        let mut batch = CreationBatch::default();
         let mut plan = plan;
         let mut made = 0;
         for index in open {
-            if made == missing {
+            if made == missing || batch.is_full() {
                 break;
             }
             let wait = if per_index { self.backoff(Some(index)) } else { None };
@@ -494,7 +505,7 @@ impl<'a> Turn<'a> {
                 Some(wait) => plan = plan.requeue_after(wait),
                 None => {
                     made += 1;
-                    plan = plan.push(self.create(Some(index)));
+                    plan = plan.push(batch.add(self.create(Some(index))));
                 }
             }
         }
@@ -629,7 +640,7 @@ impl<'a> Turn<'a> {
     }
 }
 
-fn text(indexes: &BTreeSet<i32>) -> Value {
+fn text(indexes: &IndexSet) -> Value {
     if indexes.is_empty() { Value::Null } else { json!(indexes::write(indexes)) }
 }
 

@@ -14,6 +14,7 @@ use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec, ReplicationController};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, Time};
 use serde_json::{Value, json};
 
+use crate::creation_limits::PendingPodLimit;
 use crate::pods::{
     adopters, available_in, claim, inherited, is_active, is_ended, is_ready, orphans, picks,
     rank_for_deletion,
@@ -173,7 +174,12 @@ impl Wanted<'_> {
         let wanted = usize::try_from(self.replicas).unwrap_or(0);
         if owner.metadata().deletion_timestamp.is_none() {
             let have = active.len() + orphans.len();
-            let missing = wanted.saturating_sub(have).min(CREATIONS_MAX);
+            let mut missing = wanted.saturating_sub(have).min(CREATIONS_MAX);
+            if missing > 0 {
+                let limit = PendingPodLimit::new(&own, &self.template);
+                missing = missing.min(limit.available());
+                plan = plan.maybe(limit.warning(owner));
+            }
             if missing > 0 {
                 let create = Action::create(&self.pod(owner))
                     .announce(owner, "SuccessfulCreate", "Created pod: {}")
@@ -383,5 +389,16 @@ mod tests {
         let plan = ReplicationControllers::reconcile(&seen, Timestamp::UNIX_EPOCH);
         let deeds: Vec<String> = plan.actions.iter().map(ToString::to_string).collect();
         assert_eq!(deeds, ["create pods ns/web-*", "status replicationcontrollers ns/web"]);
+    }
+
+    #[test]
+    fn replica_set_stops_creating_pods_while_too_many_are_pending() {
+        let pods = |phase| (0..10_000).map(|n| pod(&format!("p{n}"), phase)).collect();
+
+        assert_eq!(
+            plan(i32::MAX, pods("Pending")),
+            ["event web TooManyPendingPods", "status replicasets.apps ns/web"]
+        );
+        assert_eq!(plan(i32::MAX, pods("Running")).len(), CREATIONS_MAX + 1);
     }
 }

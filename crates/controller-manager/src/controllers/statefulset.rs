@@ -1,6 +1,6 @@
 //! StatefulSets: pods with a number, a name and volumes of their own, made and unmade one after the other.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +15,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, OwnerReferen
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::{Value, json};
 
+use crate::creation_limits::{CreationBatch, PendingPodLimit, slow_start_pods};
 use crate::pods::{
     adopters, available_in, claim, inherited, is_controlled, is_ended, is_ready, picks, share,
 };
@@ -22,6 +23,8 @@ use crate::revisions::{self, HASH, Newest, hash_of};
 
 const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
 const POD_INDEX: &str = "apps.kubernetes.io/pod-index";
+/// Delay between batches that contain only claims. Unlike pods, claims do not wake the controller.
+const CLAIM_BATCH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A StatefulSet with its pods, claims and history.
 #[derive(Debug)]
@@ -55,6 +58,16 @@ fn ordinal(set: &StatefulSet, pod: &Pod) -> Option<i32> {
     number.parse().ok().filter(|n: &i32| n.to_string() == number)
 }
 
+/// Splits the name of a claim, `<template>-<set>-<ordinal>`, into the template and the ordinal.
+fn parse_claim_name<'a>(
+    set_name: &str,
+    claim: &'a PersistentVolumeClaim,
+) -> Option<(&'a str, i32)> {
+    let (rest, ordinal) = claim.metadata.name.as_deref()?.rsplit_once('-')?;
+    let template = rest.strip_suffix(set_name)?.strip_suffix('-')?;
+    Some((template, ordinal.parse().ok()?))
+}
+
 impl Controller for StatefulSets {
     const NAME: &'static str = "statefulset";
     type Seen = Seen;
@@ -81,14 +94,12 @@ impl Controller for StatefulSets {
                 && picks(selector(&set), &**pod)
                 && ordinal(&set, pod).is_some()
         });
-        let templates: Vec<String> =
-            templates(&set).map(|(name, _)| format!("{name}-{}-", key.name)).collect();
+        let templates = template_names(&set);
         let mut claims = Vec::new();
         if !templates.is_empty() {
             claims = cache.find::<PersistentVolumeClaim>("namespace", &key.namespace);
             claims.retain(|claim| {
-                let name = claim.metadata.name.as_deref().unwrap_or_default();
-                templates.iter().any(|prefix| name.starts_with(prefix))
+                parse_claim_name(&key.name, claim).is_some_and(|(name, _)| templates.contains(name))
             });
         }
         Some(Seen {
@@ -144,7 +155,12 @@ impl Controller for StatefulSets {
             set,
             spec,
             pods: &own,
+            pods_by_ordinal: own
+                .iter()
+                .filter_map(|pod| Some((ordinal(set, pod)?, &**pod)))
+                .collect(),
             claims: &seen.claims,
+            claim_names: seen.claims.iter().filter_map(|c| c.metadata.name.as_deref()).collect(),
             current: (&current, &template),
             update: (&update.name, &spec.template),
             now,
@@ -170,12 +186,18 @@ fn templates(set: &StatefulSet) -> impl Iterator<Item = (&str, &PersistentVolume
     templates.filter_map(|t| Some((t.metadata.name.as_deref()?, t)))
 }
 
+fn template_names(set: &StatefulSet) -> BTreeSet<&str> {
+    templates(set).map(|(name, _)| name).collect()
+}
+
 /// One look at a set.
 struct Turn<'a> {
     set: &'a StatefulSet,
     spec: &'a StatefulSetSpec,
     pods: &'a [Arc<Pod>],
+    pods_by_ordinal: BTreeMap<i32, &'a Pod>,
     claims: &'a [Arc<PersistentVolumeClaim>],
+    claim_names: BTreeSet<&'a str>,
     /// Name and template of the revision of before …
     current: (&'a str, &'a PodTemplateSpec),
     /// … and of the one to come.
@@ -199,7 +221,14 @@ impl<'a> Turn<'a> {
     }
 
     fn pod(&self, number: i32) -> Option<&'a Pod> {
-        self.pods.iter().map(|p| &**p).find(|p| ordinal(self.set, p) == Some(number))
+        self.pods_by_ordinal.get(&number).copied()
+    }
+
+    /// Returns the pods with a wanted ordinal, in order. There can be billions of wanted ordinals.
+    fn wanted_pods(&self) -> impl DoubleEndedIterator<Item = (i32, &'a Pod)> {
+        let wanted = self.wanted();
+        let pods = self.pods_by_ordinal.iter().map(|(ordinal, pod)| (*ordinal, *pod));
+        pods.filter(move |(ordinal, _)| wanted.contains(ordinal))
     }
 
     /// Seconds until the pod counts as available; `None` if it is not ready.
@@ -271,9 +300,21 @@ impl<'a> Turn<'a> {
 
     /// Makes the pods that lack, and waits for those that are not well. Whether there is more to do.
     fn fill(&self, mut plan: Plan) -> (Plan, bool) {
-        for number in self.wanted() {
+        let missing = self.wanted().filter(|ordinal| self.pod(*ordinal).is_none());
+        let mut missing: Vec<i32> = missing.take(slow_start_pods(self.pods.len())).collect();
+        // An ordered set has at most one pod that it waits for.
+        if !missing.is_empty() && !self.in_order() {
+            let limit = PendingPodLimit::new(self.pods, self.spec);
+            missing.truncate(limit.available());
+            plan = plan.maybe(limit.warning(self.set));
+        }
+
+        let mut batch = CreationBatch::default();
+        let ordinals: BTreeSet<i32> =
+            self.wanted_pods().map(|(ordinal, _)| ordinal).chain(missing).collect();
+        for number in ordinals {
             let Some(pod) = self.pod(number) else {
-                plan = self.create(plan, number);
+                plan = self.create(plan, number, &mut batch);
                 if self.in_order() {
                     return (plan, false);
                 }
@@ -296,7 +337,7 @@ impl<'a> Turn<'a> {
             }
             // A claim may have been refused, or deleted, before its pod could use it.
             if !leaving && pod.status.as_ref().and_then(|s| s.phase.as_deref()) == Some("Pending") {
-                plan = self.create_claims(plan, number);
+                plan = self.create_claims(plan, number, &mut batch);
             }
             if !self.in_order() {
                 continue;
@@ -321,34 +362,51 @@ impl<'a> Turn<'a> {
         (plan, true)
     }
 
-    fn create_claims(&self, mut plan: Plan, number: i32) -> Plan {
+    /// Creates as many of a pod's missing claims as fit into `batch`.
+    fn create_claims(&self, mut plan: Plan, number: i32, batch: &mut CreationBatch) -> Plan {
         let pod_name = format!("{}-{number}", self.name());
         for (template, claim) in templates(self.set) {
             let name = format!("{template}-{}-{number}", self.name());
-            if self.claims.iter().any(|c| c.metadata.name.as_deref() == Some(&name)) {
+            if self.claim_names.contains(name.as_str()) {
                 continue;
+            }
+            if batch.is_full() {
+                break;
             }
             let of = format!("Pod {pod_name} in StatefulSet {}", self.name());
             let refused = format!("create Claim {name} for {of} failed error: {{}}");
             plan = plan.push(
-                Action::create(&self.claim(name, claim))
-                    .announce(
-                        self.set,
-                        "SuccessfulCreate",
-                        format!("create Claim {{}} {of} success"),
-                    )
-                    .or_warn("FailedCreate", refused),
+                batch.add(
+                    Action::create(&self.claim(name, claim))
+                        .announce(
+                            self.set,
+                            "SuccessfulCreate",
+                            format!("create Claim {{}} {of} success"),
+                        )
+                        .or_warn("FailedCreate", refused),
+                ),
             );
+            if batch.is_full() {
+                return plan.requeue_after(CLAIM_BATCH_INTERVAL);
+            }
         }
         plan
     }
 
-    fn create(&self, plan: Plan, number: i32) -> Plan {
+    /// Creates a pod after all of its claims, if they fit into `batch`.
+    fn create(&self, plan: Plan, number: i32, batch: &mut CreationBatch) -> Plan {
+        let plan = self.create_claims(plan, number, batch);
+        if batch.is_full() {
+            return plan;
+        }
+
         let what = format!("create Pod {0}-{number} in StatefulSet {0}", self.name());
-        self.create_claims(plan, number).push(
-            Action::create(&self.make(number))
-                .announce(self.set, "SuccessfulCreate", format!("{what} successful"))
-                .or_warn("FailedCreate", format!("{what} failed error: {{}}")),
+        plan.push(
+            batch.add(
+                Action::create(&self.make(number))
+                    .announce(self.set, "SuccessfulCreate", format!("{what} successful"))
+                    .or_warn("FailedCreate", format!("{what} failed error: {{}}")),
+            ),
         )
     }
 
@@ -381,7 +439,8 @@ impl<'a> Turn<'a> {
         spec.hostname = Some(name.clone());
         spec.subdomain.clone_from(&self.spec.service_name);
         let mut volumes = spec.volumes.take().unwrap_or_default();
-        volumes.retain(|v| templates(self.set).all(|(template, _)| template != v.name));
+        let replaced = template_names(self.set);
+        volumes.retain(|v| !replaced.contains(v.name.as_str()));
         for (template, _) in templates(self.set) {
             let source = PersistentVolumeClaimVolumeSource {
                 claim_name: format!("{template}-{name}"),
@@ -434,13 +493,14 @@ impl<'a> Turn<'a> {
 
     /// Deletes pods of the old revision, the highest number first, as many as may be missing at once.
     fn roll(&self, mut plan: Plan) -> Plan {
-        let range = self.first_updated()..self.wanted().end;
-        let all = || self.wanted().filter_map(|number| self.pod(number));
+        let first_updated = self.first_updated();
+        let all = || self.wanted_pods().map(|(_, pod)| pod);
         let missing = self.wanted().len() - all().count();
         let unwell = all().filter(|pod| !self.available(pod)).count() + missing;
         let mut left = usize::try_from(self.max_unavailable()).unwrap_or(1).saturating_sub(unwell);
-        for number in range.rev() {
-            let Some(pod) = self.pod(number) else { continue };
+        for (_, pod) in
+            self.wanted_pods().rev().take_while(|(ordinal, _)| *ordinal >= first_updated)
+        {
             if hash_of(pod) == self.update.0 || pod.metadata.deletion_timestamp.is_some() {
                 continue;
             }
@@ -483,13 +543,10 @@ impl<'a> Turn<'a> {
     /// Makes the owners of the claims what the retention policy asks for.
     fn keep_claims(&self, plan: Plan) -> Plan {
         let wanted = self.wanted();
+        let templates = template_names(self.set);
         let changes = self.claims.iter().filter_map(|claim| {
-            let name = claim.metadata.name.as_deref()?;
-            let of = |(template, _): (&str, _)| {
-                let number = name.strip_prefix(template)?.strip_prefix('-')?;
-                number.strip_prefix(self.name())?.strip_prefix('-')?.parse::<i32>().ok()
-            };
-            let number = templates(self.set).find_map(of)?;
+            let (_, number) = parse_claim_name(self.name(), claim)
+                .filter(|(name, _)| templates.contains(name))?;
             let condemned = if wanted.contains(&number) { None } else { self.pod(number) };
             if !wanted.contains(&number) && condemned.is_none() {
                 return None;

@@ -21,7 +21,7 @@ use super::shares::{Amounts, Counters, is_shared, share, share_id, written};
 use super::{DeviceId, Devices};
 
 /// A claim may have so many devices.
-const DEVICES_MAX: usize = 32;
+pub(super) const DEVICES_MAX: usize = 32;
 /// Devices that are tried before a node is given up.
 const STEPS_MAX: usize = 100_000;
 

@@ -12,6 +12,7 @@ use k8s_openapi::api::core::v1::ContainerExtendedResourceRequest as Mapping;
 use k8s_openapi::api::resource::v1::{DeviceRequest, ExactDeviceRequest, ResourceClaim};
 
 use super::Devices;
+use super::allocate::DEVICES_MAX;
 use crate::ask::{Amounts, Ask};
 use crate::seen::Pod;
 use crate::snapshot::NodeState;
@@ -98,6 +99,10 @@ impl Devices {
             let cuts: BTreeSet<i64> =
                 users.iter().flat_map(|(_, uses)| [uses.start, uses.end]).collect();
             for (from, to) in cuts.iter().zip(cuts.iter().skip(1)) {
+                // Such a claim cannot be allocated anyway, and its mappings grow quadratically.
+                if requests.len() > DEVICES_MAX {
+                    break;
+                }
                 let name = format!("request-{}", requests.len());
                 let users = users.iter().filter(|(_, uses)| uses.contains(from));
                 mappings.extend(users.map(|(container, _)| Mapping {

@@ -65,7 +65,7 @@ impl Counts {
 
     fn write(&self, plan: Plan, seen: &Seen, conditions: Conditions) -> Plan {
         let some = |n: i32| if n == 0 { Value::Null } else { json!(n) };
-        let wanted: i32 = seen.sets.iter().map(|set| super::replicas(set)).sum();
+        let wanted = super::total_replicas(&seen.sets);
         plan.status(
             &*seen.deployment,
             json!({

@@ -263,3 +263,13 @@ meant(Some(&serde_json::from_value::<PodTemplateSpec>(template).unwrap()))
     assert_eq!(binary, plain);
     assert_ne!(binary, decimal);
 }
+
+#[test]
+fn surge_does_not_overflow_with_the_highest_replica_count() {
+    let mut sets = Vec::new();
+
+    for _ in 0..2 {
+        assert_eq!(step(&deployment(i32::MAX, "a"), &mut sets), [i32::MAX.to_string()]);
+    }
+    assert_eq!(step(&deployment(i32::MAX, "b"), &mut sets).len(), 2);
+}

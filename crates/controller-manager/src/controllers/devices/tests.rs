@@ -145,3 +145,23 @@ fn both_names_stay_in_a_long_one() {
     let prefix = claim.metadata.generate_name.unwrap();
     assert!(prefix.len() <= PREFIX_BYTES_MAX && prefix.ends_with("pp-gp"), "{prefix}");
 }
+
+#[test]
+fn pod_cannot_copy_a_large_template_into_thousands_of_claims() {
+    let claim = |n| json!({"name": format!("c{n}"), "resourceClaimTemplateName": "t"});
+    let claims: Value = (0..200).map(claim).collect();
+    let pod =
+        json!({"metadata": {"name": "p"}, "spec": {"containers": [], "resourceClaims": claims}});
+    let metadata = json!({"annotations": {"a": "x".repeat(250_000)}});
+    let template = json!({"metadata": {"name": "t"}, "spec": {"metadata": metadata, "spec": {}}});
+    let seen = SeenPod {
+        pod: serde_json::from_value(pod).unwrap(),
+        claims: Vec::new(),
+        templates: vec![serde_json::from_value(template).unwrap(); 200],
+    };
+
+    let plan = PodClaims::reconcile(&seen, Timestamp::UNIX_EPOCH);
+
+    let actions: Vec<String> = plan.actions.iter().map(ToString::to_string).collect();
+    assert_eq!(actions, ["event p FailedResourceClaimCreation"]);
+}

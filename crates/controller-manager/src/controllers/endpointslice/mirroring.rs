@@ -9,7 +9,10 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{EndpointAddress, EndpointSubset, Endpoints, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
 
-use super::{MANAGED_BY, SERVICE_NAME, Wanted, service_of, settle, slices_of};
+use super::{
+    MANAGED_BY, SERVICE_NAME, Wanted, service_of, settle, slices_of, truncate_to_slice_limits,
+    truncation_warning,
+};
 use crate::controllers::endpoints::{TRIGGER_TIME, family_of};
 
 const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
@@ -57,18 +60,28 @@ impl Controller for EndpointsMirror {
         let mut groups: BTreeMap<(&str, String), Wanted> = BTreeMap::new();
         for subset in subsets {
             let ports: Vec<EndpointPort> = subset.ports.iter().flatten().map(port).collect();
-            for endpoint in addresses(subset) {
-                let family = family_of(&endpoint.addresses[0]);
+            for family in ["IPv4", "IPv6"] {
+                let mut found: Vec<Endpoint> = addresses(subset).collect();
+                found.retain(|endpoint| family_of(&endpoint.addresses[0]) == family);
+                if found.is_empty() {
+                    continue;
+                }
+
                 let group =
                     groups.entry((family, format!("{ports:?}"))).or_insert_with(|| Wanted {
                         family: family.to_owned(),
                         ports: ports.clone(),
                         endpoints: Vec::new(),
                     });
-                group.endpoints.push(endpoint);
+                group.endpoints.append(&mut found);
             }
         }
-        settle(&seen.slices, groups.into_values().collect(), &form(endpoints))
+
+        let form = form(endpoints);
+        let mut wanted = groups.into_values().collect();
+        let is_truncated = truncate_to_slice_limits(&mut wanted, &form);
+        settle(&seen.slices, wanted, &form)
+            .maybe(is_truncated.then(|| truncation_warning(&**endpoints)))
     }
 }
 

@@ -158,3 +158,34 @@ fn endpoints_of_somebody_else_are_mirrored() {
     let gone = Seen { endpoints: None, slices };
     assert_eq!(EndpointsMirror::reconcile(&gone, Timestamp::UNIX_EPOCH).actions.len(), 2);
 }
+
+#[test]
+fn service_with_thousands_of_ports_publishes_fewer_pods() {
+    let mut seen = seen(many(50), vec![]);
+    let ports: Value = (1..=5000).map(|n| json!({"name": format!("p{n}"), "port": n})).collect();
+    Arc::make_mut(&mut seen.service).spec.as_mut().unwrap().ports =
+        serde_json::from_value(ports).unwrap();
+
+    let plan = plan(&seen);
+
+    assert_eq!(endpoints(&created(&plan)[0]).len(), 20);
+    assert_eq!(lines(&plan).last().unwrap(), "event web TooManyEndpoints");
+}
+
+#[test]
+fn mirroring_does_not_copy_large_annotations_into_thousands_of_slices() {
+    let subset = |n| json!({"addresses": [{"ip": "10.0.0.1"}], "ports": [{"port": n}]});
+    let endpoints = json!({
+        "metadata": {"name": "web", "namespace": "ns", "annotations": {"a": "x".repeat(250_000)}},
+        "subsets": (1..=500).map(subset).collect::<Value>(),
+    });
+    let seen = mirroring::Seen {
+        endpoints: serde_json::from_value(endpoints).unwrap(),
+        slices: Vec::new(),
+    };
+
+    let plan = mirroring::EndpointsMirror::reconcile(&seen, Timestamp::UNIX_EPOCH);
+
+    assert!((1..40).contains(&created(&plan).len()));
+    assert_eq!(lines(&plan).last().unwrap(), "event web TooManyEndpoints");
+}

@@ -1,8 +1,8 @@
 //! Completion indexes as a status writes them, `1,3-5,7`, and as pods carry them. Pure.
 
-use std::collections::BTreeSet;
-
 use k8s_openapi::api::core::v1::Pod;
+
+use super::index_set::IndexSet;
 
 /// The annotation and label of a pod's index.
 pub(super) const INDEX: &str = "batch.kubernetes.io/job-completion-index";
@@ -14,26 +14,20 @@ pub(super) const IGNORED: &str = "batch.kubernetes.io/job-index-ignored-failure-
 const PREFIX_BYTES_MAX: usize = 58;
 
 /// Reads `1,3-5,7`; what is not below `completions` is left out, and what can't be read ends the list.
-pub(super) fn parse(text: Option<&str>, completions: i32) -> BTreeSet<i32> {
-    let mut indexes = BTreeSet::new();
+pub(super) fn parse(text: Option<&str>, completions: i32) -> IndexSet {
+    let mut indexes = IndexSet::default();
     for part in text.unwrap_or_default().split(',') {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
         let (Ok(first), Ok(last)) = (first.parse::<i32>(), last.parse::<i32>()) else { break };
-        indexes.extend(first.max(0)..=last.min(completions - 1));
+        indexes.insert_range(first.max(0)..=last.min(completions - 1));
     }
     indexes
 }
 
 /// Writes them: runs of three and more with a dash, two neighbours with a comma.
-pub(super) fn write(indexes: &BTreeSet<i32>) -> String {
-    let mut runs: Vec<(i32, i32)> = Vec::new();
-    for index in indexes {
-        match runs.last_mut() {
-            Some((_, last)) if *last + 1 == *index => *last = *index,
-            _ => runs.push((*index, *index)),
-        }
-    }
-    let text = runs.iter().map(|(first, last)| match last - first {
+pub(super) fn write(indexes: &IndexSet) -> String {
+    let runs = indexes.intervals().map(std::ops::RangeInclusive::into_inner);
+    let text = runs.map(|(first, last)| match last - first {
         0 => first.to_string(),
         1 => format!("{first},{last}"),
         _ => format!("{first}-{last}"),

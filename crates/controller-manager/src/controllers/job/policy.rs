@@ -2,11 +2,10 @@
 //!
 //! Specified by `spec.podFailurePolicy` and `spec.successPolicy` of the API reference (KEP-3329, KEP-3998).
 
-use std::collections::BTreeSet;
-
 use k8s_openapi::api::batch::v1::{JobSpec, PodFailurePolicyRule};
 use k8s_openapi::api::core::v1::Pod;
 
+use super::index_set::IndexSet;
 use super::indexes;
 
 /// What becomes of a failed pod.
@@ -74,13 +73,13 @@ fn by_condition(rule: &PodFailurePolicyRule, pod: &Pod) -> Option<String> {
 }
 
 /// The message of the first rule by which these indexes are success enough.
-pub(super) fn success(spec: &JobSpec, succeeded: &BTreeSet<i32>) -> Option<String> {
+pub(super) fn success(spec: &JobSpec, succeeded: &IndexSet) -> Option<String> {
     let rules = spec.success_policy.as_ref()?.rules.iter().enumerate();
     for (at, rule) in rules {
         let wanted = rule.succeeded_indexes.as_deref();
         let named = wanted.map(|text| indexes::parse(Some(text), spec.completions.unwrap_or(0)));
         let count = match &named {
-            Some(named) => named.intersection(succeeded).count(),
+            Some(named) => named.intersection_len(succeeded),
             None => succeeded.len(),
         };
         let needed = rule.succeeded_count.and_then(|n| usize::try_from(n).ok());

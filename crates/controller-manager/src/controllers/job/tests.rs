@@ -389,3 +389,28 @@ proptest! {
         prop_assert_eq!(cluster.reason("Complete").is_some(), succeeded == 5);
     }
 }
+
+fn creations(plan: &Plan) -> usize {
+    plan.actions.iter().filter(|action| matches!(action.op, Op::Create { .. })).count()
+}
+
+#[test]
+fn success_policy_may_name_billions_of_indexes() {
+    let rule = json!({"succeededIndexes": format!("0-{}", i32::MAX - 1)});
+    let cluster = cluster(json!({
+        "completionMode": "Indexed", "completions": i32::MAX, "successPolicy": {"rules": [rule]},
+    }));
+
+    assert_eq!(creations(&cluster.plan()), 1);
+}
+
+#[test]
+fn indexed_job_with_a_large_template_creates_pods_in_small_batches() {
+    let mut cluster = cluster(
+        json!({"completionMode": "Indexed", "completions": 100_000, "parallelism": 100_000}),
+    );
+    let template = cluster.job.spec.as_mut().unwrap().template.spec.as_mut().unwrap();
+    template.containers[0].args = Some(vec!["x".repeat(500_000)]);
+
+    assert!((1..10).contains(&creations(&cluster.plan())));
+}

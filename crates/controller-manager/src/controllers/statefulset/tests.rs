@@ -283,3 +283,36 @@ fn claims_go_with_the_set_or_with_the_pod_as_the_policy_says() {
         (vec!["StatefulSet".into()], vec!["Pod".to_owned()])
     );
 }
+
+fn creations(plan: &Plan, resource: &str) -> usize {
+    let creates = |action: &&Action| matches!(&action.op, Op::Create { kind, .. } if kind.resource == resource);
+    plan.actions.iter().filter(creates).count()
+}
+
+#[test]
+fn parallel_set_creates_pods_in_slow_start_batches() {
+    for replicas in [10_000, i32::MAX] {
+        let mut cluster = cluster(replicas, json!({"podManagementPolicy": "Parallel"}));
+
+        for pods in [16, 32, 64, 128] {
+            cluster.step();
+            assert_eq!(cluster.pods.len(), pods);
+        }
+    }
+}
+
+#[test]
+fn pod_is_created_only_after_all_batches_of_its_claims() {
+    const TEMPLATES: usize = 3000;
+    let template = |n| json!({"metadata": {"name": format!("t{n}")}, "spec": {}});
+    let templates: Value = (0..TEMPLATES).map(template).collect();
+    let mut cluster = cluster(1, json!({"volumeClaimTemplates": templates}));
+
+    let plan = cluster.plan();
+    assert!((1..TEMPLATES).contains(&creations(&plan, "persistentvolumeclaims")));
+    assert_eq!(creations(&plan, "pods"), 0);
+    assert!(plan.requeue_after.is_some());
+
+    cluster.steps(5);
+    assert_eq!((cluster.claims.len(), cluster.pods.len()), (TEMPLATES, 1));
+}
