@@ -38,6 +38,7 @@ mod store_import;
 mod store_pages;
 mod store_repair;
 mod stories;
+mod tenant_limits;
 mod unreliable;
 mod workloads;
 
@@ -87,6 +88,7 @@ fn main() -> ExitCode {
         store_pages::trials(),
         store_repair::trials(),
         stories::trials(),
+        tenant_limits::trials(),
         unreliable::trials(),
         workloads::trials(),
     ];

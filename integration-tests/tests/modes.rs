@@ -29,6 +29,7 @@ mod early;
 mod host_ports;
 mod ipv6;
 mod local;
+mod protected_ports;
 mod replaced;
 mod sctp;
 mod space;
@@ -49,7 +50,7 @@ const TAKEOVER_MAX: Duration = Duration::from_secs(2);
 type Case = (&'static str, fn(Mode));
 
 /// What every mode does.
-const CASES: [Case; 14] = [
+const CASES: [Case; 15] = [
     ("a node's first Service is not served by halves", early::first_service),
     ("Services reach their pods, and refuse without", reach),
     ("traffic that is to stay on a node is that of outsiders", local::insiders),
@@ -62,6 +63,7 @@ const CASES: [Case; 14] = [
     ("a pod that has just died costs no client its connection", early::dead_pod),
     ("NetworkPolicies hold for clients of Services", policies),
     ("host ports lead to their pods", host_ports::host_ports),
+    ("Services and pods do not get protected ports", protected_ports::stay_with_the_host),
     ("the daemon follows the objects, and is killed", daemon),
     ("Services of IPv6 reach their pods", ipv6::reach),
 ];

@@ -1,5 +1,6 @@
 //! Settings of the service proxy.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv6Addr};
 
 use anyhow::{Context as _, ensure};
@@ -9,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::ipvs;
 use crate::mode::Mode;
 use crate::model::{Address, Cidr};
+use crate::protected_ports::{DEFAULT_PORTS, Port};
 use crate::routes::parse_cidr;
 
 /// Settings of `ironclad-proxy`.
@@ -43,6 +45,12 @@ pub struct Config {
     pub ping_nodes: bool,
     /// Address of the cluster's DNS, which this machine then has itself; empty where no DNS runs on the node.
     pub dns_address: String,
+    /// Ports that no Service or `hostPort` may take on a host's address, like `"22/tcp"`. The ports
+    /// that the API server and the node agents actually use are protected in addition.
+    pub protected_ports: Vec<String>,
+    /// Further hosts on which `protected_ports` apply, such as those of an external store. Nodes and
+    /// API servers need not be listed.
+    pub protected_addresses: Vec<String>,
 }
 
 impl Default for Config {
@@ -61,6 +69,8 @@ impl Default for Config {
             network_policies: true,
             ping_nodes: true,
             dns_address: String::new(),
+            protected_ports: DEFAULT_PORTS.map(String::from).into(),
+            protected_addresses: Vec::new(),
         }
     }
 }
@@ -71,11 +81,18 @@ impl Config {
         addresses("node_ip", &self.node_ip)
     }
 
-    /// Ports of the API server, which may be on this node, and of the node's agent.
-    pub(crate) fn own_ports(&self) -> Vec<u16> {
-        const AGENT: u16 = 10250;
-        let server = self.server.trim_end_matches('/').rsplit(':').next();
-        server.and_then(|port| port.parse().ok()).into_iter().chain([AGENT]).collect()
+    /// Parses the `protected_ports` setting.
+    pub(crate) fn protected_ports(&self) -> anyhow::Result<BTreeSet<Port>> {
+        self.protected_ports.iter().map(|port| port.parse().context("protected_ports")).collect()
+    }
+
+    /// Parses the `protected_addresses` setting.
+    pub(crate) fn protected_addresses(&self) -> anyhow::Result<BTreeSet<IpAddr>> {
+        let parse = |text: &String| {
+            text.parse()
+                .with_context(|| format!("protected_addresses: {text:?} is not an IP address"))
+        };
+        self.protected_addresses.iter().map(parse).collect()
     }
 
     /// That of `dns_address`, if set.
@@ -131,6 +148,8 @@ impl daemon::Config for Config {
         ensure!(alike, "pod_cidr and service_cidr: both need ranges of the same families");
         self.node_ips()?;
         self.dns_address()?;
+        self.protected_ports()?;
+        self.protected_addresses()?;
         let (wanted, known) = (self.ipvs_scheduler.as_str(), ipvs::SCHEDULERS);
         ensure!(known.contains(&wanted), "ipvs_scheduler: {wanted:?} is none of {known:?}");
         Ok(())

@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 
 use client::Key;
 
-use crate::model::{Address, Backend, Check, Front, Masquerade, Model};
+use crate::model::{Address, Backend, Check, Front, Model};
 
 /// What every Service asks for. Where two want the same front, the one has it whose cluster IP it is, or the first by name.
 #[derive(Debug)]
@@ -27,10 +27,7 @@ impl<A> Default for Fronts<A> {
 
 impl<A: Address> Fronts<A> {
     fn has(&self, front: &Front<A>) -> Option<&Backend<A>> {
-        let is_cluster_ip = |backend: &Backend<A>| {
-            backend.masquerade == Masquerade::Outsiders && !backend.insiders_only
-        };
-        self.claims.get(front)?.values().min_by_key(|backend| !is_cluster_ip(backend))
+        self.claims.get(front)?.values().min_by_key(|backend| !backend.is_cluster_ip())
     }
 
     /// Replaces what these Services ask for. Returns the fronts that are different now, as they were and as they are.
@@ -84,7 +81,7 @@ impl<A: Address> Fronts<A> {
         let fronts =
             self.claims.keys().filter_map(|front| Some((*front, self.has(front)?.clone())));
         let (checks, balancers) = (self.checks(), self.balancers());
-        Model { fronts: fronts.collect(), checks, balancers }
+        Model { fronts: fronts.collect(), checks, balancers, is_truncated: false }
     }
 
     /// The balancers' addresses that this node can answer for.

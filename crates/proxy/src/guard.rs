@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Cache, Client, Select};
+use client::{Cache, Client, Recorder, Select};
 use daemon::{Backoff, Context};
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
@@ -25,6 +25,8 @@ const RETRY_FIRST: Duration = Duration::from_millis(100);
 const RETRY_MOST: Duration = Duration::from_secs(30);
 /// Changes that come within this time are written together.
 const GATHER: Duration = Duration::from_millis(5);
+const TRUNCATED_MESSAGE: &str = "Some traffic that this policy allows is denied, because the \
+    policies of its namespace need too many rules. Use fewer peers and ports.";
 /// What policies look at in a pod.
 const POD: [&str; 7] = [
     "metadata",
@@ -44,6 +46,8 @@ pub(crate) struct Place {
     pub(crate) pods: Ranges,
     /// How Services are served there.
     pub(crate) mode: Mode,
+    /// Records events from this node.
+    pub(crate) events: Recorder,
 }
 
 /// What the kernel has been told of a family.
@@ -99,10 +103,10 @@ pub(crate) async fn run(client: Client, place: Place, ctx: Context) -> anyhow::R
         changes.mark_unchanged();
         let both = async {
             if place.pods.four.is_some() {
-                hold(&cache, name, mode, &mut four, &ctx).await?;
+                hold(&cache, name, mode, &place.events, &mut four, &ctx).await?;
             }
             if place.pods.six.is_some() {
-                hold(&cache, name, mode, &mut six, &ctx).await?;
+                hold(&cache, name, mode, &place.events, &mut six, &ctx).await?;
             }
             anyhow::Ok(())
         };
@@ -132,11 +136,17 @@ async fn hold<A: Family>(
     cache: &Cache,
     node: &str,
     mode: Mode,
+    events: &Recorder,
     written: &mut Option<Written<A>>,
     ctx: &Context,
 ) -> anyhow::Result<()> {
     let pods = cache.list::<Pod>();
     let policies = Policies::new(&candidates(cache, node, &pods), &pods, &cache.list(), node);
+    for (key, policy) in &policies.truncated {
+        if written.as_ref().is_none_or(|old| !old.policies.truncated.contains_key(key)) {
+            events.record(policy.clone(), "Warning", "NetworkPolicyTooLarge", TRUNCATED_MESSAGE);
+        }
+    }
     let own = cache.get::<Node>("", node).and_then(|node| {
         let mut own = ranges(&node).into_iter();
         own.find_map(|(base, prefix)| A::of(base).map(|base| Cidr { base, prefix }))

@@ -10,9 +10,10 @@ use k8s_openapi::api::core::v1::{ContainerPort, Pod};
 use crate::model::{Address, Backend, Front, Model, Protocol, Target};
 
 /// What is looked at in a pod.
-pub(crate) const POD: [&str; 7] = [
+pub(crate) const POD: [&str; 8] = [
     "metadata.name",
     "metadata.namespace",
+    "metadata.uid",
     "spec.hostNetwork",
     "spec.containers.ports",
     "spec.initContainers.ports",
@@ -20,10 +21,9 @@ pub(crate) const POD: [&str; 7] = [
     "status.podIPs",
 ];
 
-/// What a pod asks of its node in one address family: nothing before it has an address, and after its end. Ports of the node's `own`
-/// daemons are not to be had: without them nobody could take the pod away again.
+/// What a pod asks of its node in one address family: nothing before it has an address, and after its end.
 #[must_use]
-pub fn asked<A: Address>(pod: &Pod, own: &[u16]) -> Model<A> {
+pub fn asked<A: Address>(pod: &Pod) -> Model<A> {
     let mut model = Model::default();
     let (Some(spec), Some(status)) = (&pod.spec, &pod.status) else { return model };
     let ended = matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"));
@@ -34,9 +34,7 @@ pub fn asked<A: Address>(pod: &Pod, own: &[u16]) -> Model<A> {
     };
     let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
     for port in containers.flat_map(|container| container.ports.iter().flatten()) {
-        let taken =
-            port.host_port.is_some_and(|port| own.iter().any(|own| i32::from(*own) == port));
-        if let Some((front, port)) = read(port).filter(|_| !taken) {
+        if let Some((front, port)) = read(port) {
             let backend = Backend {
                 targets: vec![Target { address, port }],
                 host_port: true,
@@ -79,7 +77,6 @@ mod tests {
             {"containerPort": 53, "hostPort": 53, "hostIP": "127.0.0.1", "protocol": "UDP"},
             {"containerPort": 81, "hostPort": 8081, "hostIP": "::"},
             {"containerPort": 82},
-            {"containerPort": 83, "hostPort": 7},
         ]);
         let pod = json!({
             "spec": {
@@ -98,7 +95,7 @@ mod tests {
                 format!("{protocol:?} {at}.{port} to {}.{}", to.address, to.port)
             }
         };
-        asked(&pod, &[7]).fronts.into_iter().map(line).collect()
+        asked(&pod).fronts.into_iter().map(line).collect()
     }
 
     #[test]

@@ -5,6 +5,7 @@
 //! pods that are gone. That is one [`mode`] of three: `relay` copies in place of it, and `ipvs` has the kernel's balancer choose pods.
 //! [`routes`] sees to it that the kernel lets packets get that far. [`network`] keeps the ways to the pods of other nodes, `guard` what NetworkPolicies ask for: [`policy`] decides that, purely.
 //! [`host_ports`] are served beside Services. `silence` finds the nodes whose pods are to be passed over.
+//! `protected_ports` keeps both away from the host ports that the cluster needs.
 //! `health` tells outer balancers whether there are pods here, `announce` the network where our own balancers' addresses are.
 
 use std::collections::BTreeSet;
@@ -13,10 +14,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use client::act::reference;
 use client::cache::service_of;
-use client::{Cache, Client, Key, Select};
+use client::{Cache, Client, Key, Recorder, Select};
 use daemon::{Backoff, Channel, Context, Running};
-use k8s_openapi::api::core::v1::{Node, Pod, Service};
+use k8s_openapi::api::core::v1::{Node, ObjectReference, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
 mod announce;
@@ -34,9 +36,12 @@ mod netlink;
 pub mod network;
 pub mod nft;
 pub mod policy;
+mod port_protector;
+mod protected_ports;
 mod relay;
 pub mod routes;
 pub mod ruleset;
+mod service_limits;
 mod silence;
 
 pub use config::Config;
@@ -45,6 +50,7 @@ use fronts::Fronts;
 pub use mode::Mode;
 use model::{Address, Model, Place};
 use parking_lot::Mutex;
+use port_protector::{Change, PortProtector};
 use tokio::sync::watch;
 
 /// The index of slices by their Service.
@@ -58,8 +64,14 @@ const RETRY_MOST: Duration = Duration::from_secs(30);
 /// The label of nodes that take no part in balancing.
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 /// What is looked at in a node.
-const NODE: [&str; 5] =
-    ["metadata.name", "metadata.labels", "spec.podCIDR", "spec.podCIDRs", "status.addresses"];
+const NODE: [&str; 6] = [
+    "metadata.name",
+    "metadata.labels",
+    "spec.podCIDR",
+    "spec.podCIDRs",
+    "status.addresses",
+    "status.daemonEndpoints",
+];
 /// How often what has to wait is looked at.
 const PENDING: Duration = Duration::from_secs(5);
 /// Changes that come within this time after another are written together.
@@ -85,19 +97,21 @@ pub fn start(config: &Config, channel: Channel, ctx: Context) -> Running<'_> {
 
 async fn forward(config: &Config, channel: Channel, ctx: Context) -> anyhow::Result<()> {
     let client = Client::new(channel, "kube-proxy");
-    prepare(config, &client, &ctx).await?;
+    let events = Recorder::start(client.clone(), "kube-proxy", &config.node_name, &ctx);
+    let mut protector = PortProtector::new(config, events.clone(), ctx.clock.clone()).await?;
+    prepare(config, &client, &events, &ctx).await?;
     let (mut force, mut force_six) = mode::start(config, &ctx).await?;
     let cache = follow(config, client, &ctx);
     let checks = health::Checks::start(&ctx);
     let (balancers, balancers_six) = (announce::start(&ctx), announce::start(&ctx));
     let mut changes = cache.changes();
-    let (dirty, own) = (note(&cache, config.host_ports), config.own_ports());
+    let dirty = note(&cache, config.host_ports);
     ctx.shutdown.run_until_cancelled(cache.synced()).await;
     let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MOST);
     let (mut fronts, mut fronts_six, mut last_zone) = (Fronts::default(), Fronts::default(), None);
     let (moved, mut has_moved) = watch::channel(());
     changes::follow(&cache, &moved, changes::same_node);
-    let mut nodes = Nodes::new(&cache, config)?;
+    let mut nodes = Nodes::new(&cache, config, &protector)?;
     let (mut silences, mut last_silent) =
         (silence::start(&cache, config, &ctx), Vec::<String>::new());
     // Whether all fronts are served as they should be.
@@ -107,7 +121,12 @@ async fn forward(config: &Config, channel: Channel, ctx: Context) -> anyhow::Res
         let zone = label(&cache, &config.node_name, ZONE);
         let silent = silences.borrow_and_update().clone();
         let mut keys = std::mem::take(&mut *dirty.lock());
-        if !written || zone != last_zone || silent != last_silent {
+        let nodes_changed = has_moved.borrow_and_update().has_changed();
+        let protection = protector.refresh(&cache, nodes_changed)?;
+        if let Change::Addresses(affected) = &protection {
+            keys.extend(affected.iter().cloned());
+        }
+        if !written || protection == Change::Ports || zone != last_zone || silent != last_silent {
             keys.extend(cache.keys("Service"));
             if config.host_ports {
                 keys.extend(cache.keys("Pod").iter().map(key_of_pod));
@@ -116,14 +135,16 @@ async fn forward(config: &Config, channel: Channel, ctx: Context) -> anyhow::Res
         last_zone.clone_from(&zone);
         last_silent.clone_from(&silent);
         let place = Place { node: &config.node_name, zone: zone.as_deref(), silent: &silent };
-        let (four, six): (Vec<_>, Vec<_>) =
-            keys.iter().map(|key| asked(&cache, key, place, &own)).unzip();
+        let (four, six): (Vec<_>, Vec<_>) = keys
+            .iter()
+            .map(|key| asked(&cache, key, place).admit(key, &mut protector, &events))
+            .unzip();
         let four = fronts.update(keys.iter().cloned().zip(four));
         let six = fronts_six.update(keys.into_iter().zip(six));
         checks.set(&fronts_six.checks().into_iter().chain(fronts.checks()).collect());
-        let other_nodes = has_moved.borrow_and_update().has_changed();
+        let other_nodes = nodes_changed || protection != Change::None;
         if other_nodes {
-            nodes = Nodes::new(&cache, config)?;
+            nodes = Nodes::new(&cache, config, &protector)?;
         }
         announce(&cache, &config.node_name, &fronts, &balancers);
         announce(&cache, &config.node_name, &fronts_six, &balancers_six);
@@ -144,6 +165,7 @@ async fn forward(config: &Config, channel: Channel, ctx: Context) -> anyhow::Res
         tokio::select! {
             () = ctx.shutdown.cancelled() => {}
             () = tokio::time::sleep(wait.unwrap_or(Duration::MAX)) => {}
+            () = tokio::time::sleep(protector.refresh_interval().unwrap_or(Duration::MAX)), if written => {}
             Ok(()) = silences.changed() => {}
             // A closed channel means that the cache is gone, and we with it.
             _ = changes.changed(), if written => rested.await,
@@ -168,7 +190,7 @@ fn retry_after(
     Some(backoff.delay())
 }
 
-/// The addresses of the cluster's nodes.
+/// The addresses of the cluster's nodes and of its other hosts.
 struct Nodes {
     four: BTreeSet<Ipv4Addr>,
     six: BTreeSet<Ipv6Addr>,
@@ -177,10 +199,14 @@ struct Nodes {
 }
 
 impl Nodes {
-    fn new(cache: &Cache, config: &Config) -> anyhow::Result<Self> {
+    fn new(cache: &Cache, config: &Config, protector: &PortProtector) -> anyhow::Result<Self> {
         let own = if config.pod_routes { config.node_ips()? } else { Vec::new() };
         let ways = network::Ways::new(&cache.list(), &config.node_name, &network::links_of(&own)?);
-        Ok(Self { four: addresses(cache), six: addresses(cache), near: ways.neighbours() })
+        Ok(Self {
+            four: addresses(cache).into_iter().chain(protector.remote_addresses()).collect(),
+            six: addresses(cache).into_iter().chain(protector.remote_addresses()).collect(),
+            near: ways.neighbours(),
+        })
     }
 }
 
@@ -229,21 +255,57 @@ fn note(cache: &Cache, host_ports: bool) -> Dirty {
     dirty
 }
 
+/// The frontends that one Service or pod asks for.
+#[derive(Default)]
+struct RequestedFrontends {
+    /// `None` if the object was deleted.
+    object: Option<ObjectReference>,
+    ipv4: Model<Ipv4Addr>,
+    ipv6: Model<Ipv6Addr>,
+}
+
+impl RequestedFrontends {
+    /// Returns the frontends that may be served, and records events about the others.
+    fn admit(
+        mut self,
+        key: &Key,
+        protector: &mut PortProtector,
+        events: &Recorder,
+    ) -> (Model<Ipv4Addr>, Model<Ipv6Addr>) {
+        if let Some(object) = &self.object
+            && (self.ipv4.is_truncated || self.ipv6.is_truncated)
+        {
+            events.record(
+                object.clone(),
+                "Warning",
+                "ServiceTooLarge",
+                service_limits::EXCEEDED_MESSAGE,
+            );
+        }
+
+        protector.filter(key, self.object, &mut self.ipv4, &mut self.ipv6);
+        (self.ipv4, self.ipv6)
+    }
+}
+
 /// What a Service or a pod asks of this node in both families; nothing once it is gone.
-fn asked<A: Address, B: Address>(
-    cache: &Cache,
-    key: &Key,
-    place: Place<'_>,
-    own: &[u16],
-) -> (Model<A>, Model<B>) {
+fn asked(cache: &Cache, key: &Key, place: Place<'_>) -> RequestedFrontends {
     if let Some(name) = key.name.strip_prefix(POD) {
         let Some(pod) = cache.get::<Pod>(&key.namespace, name) else { return Default::default() };
-        return (host_ports::asked(&pod, own), host_ports::asked(&pod, own));
+        return RequestedFrontends {
+            object: Some(reference(&*pod)),
+            ipv4: host_ports::asked(&pod),
+            ipv6: host_ports::asked(&pod),
+        };
     }
     let service = cache.at::<Service>(key);
     let slices =
         cache.find::<EndpointSlice>(SERVICE_OF, &format!("{}/{}", key.namespace, key.name));
-    (Model::new(service.as_slice(), &slices, place), Model::new(service.as_slice(), &slices, place))
+    RequestedFrontends {
+        object: service.as_deref().map(reference),
+        ipv4: Model::new(service.as_slice(), &slices, place),
+        ipv6: Model::new(service.as_slice(), &slices, place),
+    }
 }
 
 /// Tells which balancers' addresses this node can answer for: none if it takes no part, and none that a node has itself.
@@ -275,7 +337,12 @@ fn addresses<A: Address>(cache: &Cache) -> BTreeSet<A> {
 }
 
 /// Makes this machine a node that packets pass, and starts what keeps it one.
-async fn prepare(config: &Config, client: &Client, ctx: &Context) -> anyhow::Result<()> {
+async fn prepare(
+    config: &Config,
+    client: &Client,
+    events: &Recorder,
+    ctx: &Context,
+) -> anyhow::Result<()> {
     routes::forward()?;
     if let Some(address) = config.dns_address()? {
         routes::own_address(address, ctx).await?;
@@ -287,7 +354,12 @@ async fn prepare(config: &Config, client: &Client, ctx: &Context) -> anyhow::Res
     }
     if config.network_policies {
         let pods = Ranges::parse(&config.pod_cidr)?;
-        let place = guard::Place { node: config.node_name.clone(), pods, mode: config.mode };
+        let place = guard::Place {
+            node: config.node_name.clone(),
+            pods,
+            mode: config.mode,
+            events: events.clone(),
+        };
         let keeper = guard::run(client.clone(), place, ctx.clone());
         ctx.tasks.part("network policies", keeper);
     }

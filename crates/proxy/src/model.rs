@@ -6,8 +6,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
+use k8s_openapi::api::core::v1::{Service, ServiceSpec};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
+
+use crate::service_limits::ServiceLimits;
 
 /// A transport protocol that can be balanced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -121,6 +123,14 @@ pub struct Backend<A = Ipv4Addr> {
     pub insiders_only: bool,
 }
 
+impl<A> Backend<A> {
+    /// Returns whether this is the backend of a Service's cluster IP.
+    #[must_use]
+    pub fn is_cluster_ip(&self) -> bool {
+        self.masquerade == Masquerade::Outsiders && !self.insiders_only
+    }
+}
+
 impl<A> Default for Backend<A> {
     fn default() -> Self {
         let (targets, sources) = (Vec::new(), Vec::new());
@@ -157,11 +167,18 @@ pub struct Model<A = Ipv4Addr> {
     pub checks: BTreeMap<u16, Check>,
     /// Balancers' addresses that the node can answer for, since it has pods to send to.
     pub balancers: BTreeSet<A>,
+    /// Whether frontends or endpoints were left out because a Service is too large.
+    pub is_truncated: bool,
 }
 
 impl<A> Default for Model<A> {
     fn default() -> Self {
-        Self { fronts: BTreeMap::new(), checks: BTreeMap::new(), balancers: BTreeSet::new() }
+        Self {
+            fronts: BTreeMap::new(),
+            checks: BTreeMap::new(),
+            balancers: BTreeSet::new(),
+            is_truncated: false,
+        }
     }
 }
 
@@ -275,32 +292,50 @@ fn near<'a, A>(found: Vec<Reached<'a, A>>, place: Place<'_>) -> Vec<Reached<'a, 
     found
 }
 
+/// A slice that has a Service port, and the port's number on the slice's endpoints.
+struct SlicePort<'a> {
+    slice: &'a EndpointSlice,
+    number: u16,
+}
+
+/// Indexes the slices of family `A` by the names of their ports.
+fn slices_by_port_name<'a, A: Address>(
+    slices: &[&'a EndpointSlice],
+) -> BTreeMap<&'a str, Vec<SlicePort<'a>>> {
+    let mut index: BTreeMap<&str, Vec<SlicePort<'_>>> = BTreeMap::new();
+    for &slice in slices.iter().filter(|slice| slice.address_type == A::FAMILY) {
+        for port in slice.ports.iter().flatten() {
+            let Some(number) = port.port.and_then(|port| u16::try_from(port).ok()) else {
+                continue;
+            };
+            let name = port.name.as_deref().unwrap_or_default();
+            index.entry(name).or_default().push(SlicePort { slice, number });
+        }
+    }
+    index
+}
+
 /// The targets of one Service port: ready pods, or those that still serve while they end (KEP-1669); only those of this node, or
 /// those that are near. Pods of silent nodes only where there are no others.
 fn targets<A: Address>(
-    port: &ServicePort,
-    slices: &[&EndpointSlice],
+    slices: &[SlicePort<'_>],
+    examined_max: usize,
     local: bool,
     place: Place<'_>,
 ) -> Vec<Target<A>> {
-    let name = port.name.as_deref().unwrap_or_default();
     let wanted = |endpoint: &&Endpoint| !local || endpoint.node_name.as_deref() == Some(place.node);
     let collect = |pass: fn(&Endpoint) -> bool| -> Vec<Reached<'_, A>> {
-        let mut found = Vec::new();
-        for slice in slices.iter().filter(|s| s.address_type == A::FAMILY) {
-            let ports = slice.ports.iter().flatten();
-            let number = ports
-                .filter(|p| p.name.as_deref().unwrap_or_default() == name)
-                .find_map(|p| u16::try_from(p.port?).ok());
-            let Some(number) = number else { continue };
-            let endpoints = slice.endpoints.iter().flatten().filter(wanted);
-            for endpoint in endpoints.filter(|e| pass(e)) {
-                let address = endpoint.addresses.first().and_then(|a| a.parse().ok());
-                let target = address.map(|address| Target { address, port: number });
-                found.extend(target.map(|target| (endpoint, target)));
-            }
-        }
-        found
+        let endpoints = slices.iter().flat_map(|port| {
+            port.slice.endpoints.iter().flatten().map(move |endpoint| (endpoint, port.number))
+        });
+        endpoints
+            .take(examined_max)
+            .filter(|(endpoint, _)| wanted(endpoint) && pass(endpoint))
+            .filter_map(|(endpoint, port)| {
+                let address = endpoint.addresses.first()?.parse().ok()?;
+                Some((endpoint, Target { address, port }))
+            })
+            .collect()
     };
     let mut found = collect(ready);
     if found.is_empty() {
@@ -393,39 +428,54 @@ impl<A: Address> Model<A> {
         let balancers = status.iter().flat_map(|l| l.ingress.iter().flatten());
         let balancers = balancers.filter(|i| i.ip_mode.as_deref() != Some("Proxy"));
         let balancers = balancers.filter_map(|i| i.ip.as_deref()?.parse::<A>().ok());
-        let balancers: Vec<A> = balancers.collect();
+        let mut balancers: Vec<A> = balancers.collect();
         let ours = spec.type_.as_deref() == Some("LoadBalancer")
             && spec.load_balancer_class.as_deref().is_none_or(|class| class == CLASS);
         let sources = spec.load_balancer_source_ranges.iter().flatten();
-        let sources: Vec<Cidr<A>> = sources.filter_map(|range| self::range(range)).collect();
+        let mut sources: Vec<Cidr<A>> = sources.filter_map(|range| self::range(range)).collect();
         let external = spec.external_ips.iter().flatten().filter_map(|ip| ip.parse().ok());
-        let external: Vec<A> = external.collect();
-        for port in spec.ports.iter().flatten() {
+        let mut external: Vec<A> = external.collect();
+
+        let ports = spec.ports.as_deref().unwrap_or_default();
+        let mut limits = ServiceLimits::new(ports.len(), balancers.len() + external.len(), sticky);
+        balancers.truncate(limits.addresses);
+        external.truncate(limits.addresses - balancers.len());
+        limits.truncate_sources(&mut sources);
+        let examined_max = limits.examined_endpoints;
+        let slices_by_port = slices_by_port_name::<A>(slices);
+
+        for port in ports.iter().take(limits.ports) {
             let Some(protocol) = Protocol::read(port.protocol.as_deref()) else { continue };
             let Ok(number) = u16::try_from(port.port) else { continue };
+            let slices = slices_by_port.get(port.name.as_deref().unwrap_or_default());
+            let slices = slices.map(Vec::as_slice).unwrap_or_default();
+            let endpoints =
+                slices.iter().map(|port| port.slice.endpoints.as_ref().map_or(0, Vec::len));
+            limits.is_exceeded |= endpoints.sum::<usize>() > examined_max;
+
             let backend = |local: bool, masquerade: Masquerade| Backend {
-                targets: targets(port, slices, local, place),
+                targets: targets(slices, examined_max, local, place),
                 affinity_s,
                 masquerade,
                 ..Backend::default()
             };
-            let outer =
-                || match backend(local, if local { Masquerade::Never } else { Masquerade::Always })
-                {
+            let outer = std::cell::LazyCell::new(|| {
+                match backend(local, if local { Masquerade::Never } else { Masquerade::Always }) {
                     here if local && here.targets.is_empty() => {
                         Backend { insiders_only: true, ..backend(false, Masquerade::Outsiders) }
                     }
                     backend => backend,
-                };
+                }
+            });
             let front = Front::Address(cluster_ip, protocol, number);
-            self.fronts.insert(front, backend(inside, Masquerade::Outsiders));
+            self.fronts.insert(front, limits.fit(&backend(inside, Masquerade::Outsiders)));
             for address in &external {
                 let front = Front::Address(*address, protocol, number);
-                self.fronts.insert(front, outer());
+                self.fronts.insert(front, limits.fit(&outer));
             }
             for address in &balancers {
                 let front = Front::Address(*address, protocol, number);
-                let backend = Backend { sources: sources.clone(), ..outer() };
+                let backend = Backend { sources: sources.clone(), ..limits.fit(&outer) };
                 if ours && !backend.insiders_only && !backend.targets.is_empty() {
                     self.balancers.insert(*address);
                 }
@@ -433,9 +483,10 @@ impl<A: Address> Model<A> {
             }
             let node_port = port.node_port.and_then(|p| u16::try_from(p).ok()).filter(|p| *p > 0);
             if let Some(number) = node_port {
-                self.fronts.insert(Front::NodePort(protocol, number), outer());
+                self.fronts.insert(Front::NodePort(protocol, number), limits.fit(&outer));
             }
         }
+        self.is_truncated |= limits.is_exceeded;
     }
 }
 

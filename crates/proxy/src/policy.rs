@@ -11,12 +11,50 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use api::selector::LabelSelector;
-use k8s_openapi::api::core::v1::{Namespace, Pod};
+use client::Key;
+use client::act::reference;
+use k8s_openapi::api::core::v1::{Namespace, ObjectReference, Pod};
 use k8s_openapi::api::networking::v1::{NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1 as meta;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use crate::model::{Address, Cidr, Protocol, range};
+
+/// Rules for one pod and direction. A policy needs a rule for each combination of peer and port.
+/// Policies only allow traffic, so leaving rules out denies more and never less.
+const CHAIN_RULES_MAX: usize = 20_000;
+/// Rules for all pods of one namespace on this node.
+const NAMESPACE_RULES_MAX: usize = 100_000;
+/// A large peer (long selectors, many exceptions) counts as one more rule for so many bytes of JSON.
+const PEER_BYTES_PER_RULE: usize = 128;
+/// A new set of pods counts as one more rule for so many pods that it has to be tested against.
+const PODS_PER_RULE: usize = 256;
+
+/// The rules of one chain while it is built.
+struct ChainBuilder<A> {
+    passes: Vec<Pass<A>>,
+    rules_left: usize,
+    is_truncated: bool,
+}
+
+impl<A> ChainBuilder<A> {
+    /// Counts `rules` toward the limit. Returns false if they do not fit.
+    fn reserve(&mut self, rules: usize) -> bool {
+        self.is_truncated |= rules > self.rules_left;
+        self.rules_left = self.rules_left.saturating_sub(rules);
+        !self.is_truncated
+    }
+}
+
+/// Everything that the rules of a chain depend on. Pods that agree in it share the chain.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ChainInputs<'a> {
+    way: Way,
+    /// Positions of the policies that select the pod.
+    policies: Vec<usize>,
+    /// Name, protocol and number of the pod's named ports.
+    named_ports: Vec<(&'a str, Option<&'a str>, i32)>,
+}
 
 /// Which way packets go, as the pod sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -48,7 +86,7 @@ pub struct Pass<A = Ipv4Addr> {
 }
 
 /// What all policies ask of a node, for addresses of one family.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct Policies<A = Ipv4Addr> {
     /// Addresses of pods by the set's name.
     pub sets: BTreeMap<String, BTreeSet<A>>,
@@ -58,12 +96,20 @@ pub struct Policies<A = Ipv4Addr> {
     pub isolated: BTreeMap<(Way, A), String>,
     /// All pods of this node: a policy may ask anything of a pod that is not known yet.
     pub known: BTreeSet<A>,
+    /// Policies of which rules were left out because there are too many.
+    pub truncated: BTreeMap<Key, ObjectReference>,
 }
 
 impl<A> Default for Policies<A> {
     fn default() -> Self {
         let (sets, chains) = (BTreeMap::new(), BTreeMap::new());
-        Self { sets, chains, isolated: BTreeMap::new(), known: BTreeSet::new() }
+        Self {
+            sets,
+            chains,
+            isolated: BTreeMap::new(),
+            known: BTreeSet::new(),
+            truncated: BTreeMap::new(),
+        }
     }
 }
 
@@ -85,6 +131,17 @@ impl<'a, A: Address> Seen<'a, A> {
         let all = status.pod_ips.iter().flatten().map(|ip| ip.ip.as_str());
         let address = all.chain(status.pod_ip.as_deref()).find_map(|ip| ip.parse().ok())?;
         Some(Self { pod, namespace: pod.metadata.namespace.as_deref()?, address })
+    }
+
+    /// Returns the name, protocol and number of each port that has a name.
+    fn named_ports(&self) -> Vec<(&'a str, Option<&'a str>, i32)> {
+        let containers = self.pod.spec.iter().flat_map(|spec| &spec.containers);
+        let ports = containers.flat_map(|container| container.ports.iter().flatten());
+        ports
+            .filter_map(|port| {
+                Some((port.name.as_deref()?, port.protocol.as_deref(), port.container_port))
+            })
+            .collect()
     }
 
     /// The number of a port that the pod's containers name.
@@ -174,28 +231,58 @@ impl<A: Address> Policies<A> {
             })
             .collect();
         let mut made = Self::default();
+        let mut built: BTreeMap<ChainInputs<'_>, String> = BTreeMap::new();
+        let mut rules_left_by_namespace: BTreeMap<&str, usize> = BTreeMap::new();
         for pod in pods.iter().filter(|seen| is_on(seen.pod, node)) {
             made.known.insert(pod.address);
             for way in [Way::In, Way::Out] {
-                let mine = chosen.iter().filter(|(policy, selector)| {
+                let mine = chosen.iter().enumerate().filter(|(_, (policy, selector))| {
                     policy.metadata.namespace.as_deref() == Some(pod.namespace)
                         && applies(policy, way)
                         && selects(selector, pod.pod.metadata.labels.as_ref())
                 });
-                let mut mine = mine.peekable();
-                if mine.peek().is_none() {
+                let policies: Vec<usize> = mine.map(|(position, _)| position).collect();
+                if policies.is_empty() {
                     continue;
                 }
-                let mut passes = Vec::new();
-                for (policy, _) in mine {
-                    made.rules(policy, way, pod, &pods, namespaces, &mut passes);
-                }
-                let chain = named(if way == Way::In { "in" } else { "out" }, &passes);
-                made.chains.insert(chain.clone(), passes);
-                made.isolated.insert((way, pod.address), chain);
+
+                let inputs = ChainInputs { way, policies, named_ports: pod.named_ports() };
+                let chain = built.entry(inputs).or_insert_with_key(|inputs| {
+                    let policies = inputs.policies.iter().map(|position| chosen[*position].0);
+                    let rules_left =
+                        rules_left_by_namespace.entry(pod.namespace).or_insert(NAMESPACE_RULES_MAX);
+                    made.add_chain(policies, way, pod, &pods, namespaces, rules_left)
+                });
+                made.isolated.insert((way, pod.address), chain.clone());
             }
         }
         made
+    }
+
+    /// Adds the chain of one pod and direction, and returns its name. Subtracts its rules from
+    /// `namespace_rules_left`.
+    fn add_chain<'p>(
+        &mut self,
+        policies: impl Iterator<Item = &'p NetworkPolicy>,
+        way: Way,
+        own: &Seen<'_, A>,
+        pods: &[Seen<'_, A>],
+        namespaces: &[Arc<Namespace>],
+        namespace_rules_left: &mut usize,
+    ) -> String {
+        let limit = CHAIN_RULES_MAX.min(*namespace_rules_left);
+        let mut chain = ChainBuilder { passes: Vec::new(), rules_left: limit, is_truncated: false };
+        for policy in policies {
+            self.rules(policy, way, own, pods, namespaces, &mut chain);
+            if chain.is_truncated {
+                self.truncated.insert(Key::of(&policy.metadata), reference(policy));
+            }
+        }
+        *namespace_rules_left -= limit - chain.rules_left;
+
+        let name = named(if way == Way::In { "in" } else { "out" }, &chain.passes);
+        self.chains.insert(name.clone(), chain.passes);
+        name
     }
 
     /// Adds what one policy lets pass.
@@ -206,7 +293,7 @@ impl<A: Address> Policies<A> {
         own: &Seen<'_, A>,
         pods: &[Seen<'_, A>],
         namespaces: &[Arc<Namespace>],
-        passes: &mut Vec<Pass<A>>,
+        chain: &mut ChainBuilder<A>,
     ) {
         let Some(spec) = &policy.spec else { return };
         let into = spec.ingress.iter().flatten().map(|r| (r.from.as_ref(), r.ports.as_ref()));
@@ -219,13 +306,25 @@ impl<A: Address> Policies<A> {
                 None => all.to_vec(),
             };
             for peer in peers {
-                let Some(ports) = ports.filter(|ports| !ports.is_empty()) else {
+                let peer_bytes = serde_json::to_vec(&peer).map_or(0, |json| json.len());
+                let weight = 1 + peer_bytes / PEER_BYTES_PER_RULE;
+                let sets_before = self.sets.len();
+
+                let ports = ports.map(Vec::as_slice).unwrap_or_default();
+                if ports.is_empty() && chain.reserve(weight) {
                     let peers = self.peers(own.namespace, peer, pods, namespaces, None);
-                    passes.extend(peers.map(|peers| Pass { peers, ports: None }));
-                    continue;
-                };
+                    chain.passes.extend(peers.map(|peers| Pass { peers, ports: None }));
+                }
                 for port in ports {
-                    self.port(own, way, peer, port, pods, namespaces, passes);
+                    if !chain.reserve(weight) {
+                        break;
+                    }
+                    self.port(own, way, peer, weight, port, pods, namespaces, chain);
+                }
+
+                let new_sets = self.sets.len() - sets_before;
+                if !chain.reserve(new_sets * (pods.len() / PODS_PER_RULE)) {
+                    return;
                 }
             }
         }
@@ -238,17 +337,18 @@ impl<A: Address> Policies<A> {
         own: &Seen<'_, A>,
         way: Way,
         peer: Option<&NetworkPolicyPeer>,
+        peer_weight: usize,
         port: &NetworkPolicyPort,
         pods: &[Seen<'_, A>],
         namespaces: &[Arc<Namespace>],
-        passes: &mut Vec<Pass<A>>,
+        chain: &mut ChainBuilder<A>,
     ) {
         let Some(protocol) = Protocol::read(port.protocol.as_deref()) else { return };
         let number = |number: i32| u16::try_from(number).ok();
         let named = match &port.port {
             None => {
                 let peers = self.peers(own.namespace, peer, pods, namespaces, None);
-                passes.extend(
+                chain.passes.extend(
                     peers.map(|peers| Pass { peers, ports: Some((protocol, 0, u16::MAX)) }),
                 );
                 return;
@@ -257,7 +357,7 @@ impl<A: Address> Policies<A> {
                 let Some(first) = number(*first) else { return };
                 let last = port.end_port.and_then(number).unwrap_or(first);
                 let peers = self.peers(own.namespace, peer, pods, namespaces, None);
-                passes.extend(
+                chain.passes.extend(
                     peers.map(|peers| Pass { peers, ports: Some((protocol, first, last)) }),
                 );
                 return;
@@ -269,9 +369,13 @@ impl<A: Address> Policies<A> {
             Way::Out => pods.iter().filter_map(|pod| pod.port(named, protocol)).collect(),
         };
         for number in numbers {
+            if !chain.reserve(peer_weight) {
+                return;
+            }
             let asked = (way == Way::Out).then_some((named, protocol, number));
             let peers = self.peers(own.namespace, peer, pods, namespaces, asked);
-            passes
+            chain
+                .passes
                 .extend(peers.map(|peers| Pass { peers, ports: Some((protocol, number, number)) }));
         }
     }
@@ -574,5 +678,19 @@ mod tests {
             assert_eq!(labels_on("n", &pods).contains(&under[0]), found, "{under:?}");
         }
         assert!(labels_on("other", &pods).is_empty());
+    }
+
+    #[test]
+    fn policy_with_a_million_combinations_is_truncated_and_still_isolates() {
+        let peer = |n: u32| json!({"ipBlock": {"cidr": format!("{}/32", Ipv4Addr::from_bits(n))}});
+        let peers: Value = (1..=1000).map(peer).collect();
+        let ports: Value = (1..=1000).map(|n| json!({"port": n})).collect();
+
+        let policies =
+            policies::<Ipv4Addr>(&[json!({"ingress": [{"from": peers, "ports": ports}]})]);
+
+        assert!(policies.chains.values().all(|rules| rules.len() <= CHAIN_RULES_MAX));
+        assert_eq!(policies.truncated.len(), 1);
+        assert!(!passes(&policies, 3, 1, 80));
     }
 }

@@ -35,6 +35,8 @@ pub(crate) use room::remove;
 const CONNECTIONS_MAX: usize = 16_384;
 /// Files that the rest of the process may need.
 const FILES_LEFT: u64 = 1024;
+/// Listening sockets of one IP family may take one in so many of the files that the process can open.
+const FILES_PER_LISTENER: u64 = 8;
 /// What is read ahead of each side of a connection.
 const BUFFER_BYTES: usize = 16 << 10;
 /// Clients remembered for one front; more are served as well, but not remembered.
@@ -210,6 +212,11 @@ impl<A: Family> Relay<A> {
 
     /// Opens a socket, in the room if its address is none of this machine's.
     async fn open(&self, front: Front<A>, in_room: bool) -> anyhow::Result<Socket> {
+        // The API server may run in this process, and needs files too.
+        let (files_max, _) = getrlimit(Resource::RLIMIT_NOFILE)?;
+        let has_room = (self.sockets.len() as u64) < files_max / FILES_PER_LISTENER;
+        anyhow::ensure!(has_room, "too many listening sockets; raise the limit on open files");
+
         let (address, protocol, port) = match front {
             Front::Address(address, protocol, port) => (address, protocol, port),
             Front::NodePort(protocol, port) => (A::ANY, protocol, port),

@@ -21,7 +21,7 @@ const FILTER: i32 = 0;
 /// Adds all of them to a table that has its sets.
 pub(super) fn add<A: Family>(batch: &mut Batch, table: &Table, networks: Networks<A>) {
     let Networks { pods, services } = networks;
-    add_hooks(batch, table, pods);
+    add_hooks(batch, table, networks);
     add_routing_mark(batch, table, pods);
     add_masquerade(batch, table, pods);
     add_refusals(batch, table, services);
@@ -72,8 +72,9 @@ fn add_fronts<'a, A: Family>(
 }
 
 /// Where packets meet the maps: on arrival, and when this machine itself sends them.
-fn add_hooks<A: Family>(batch: &mut Batch, table: &Table, pods: Cidr<A>) {
+fn add_hooks<A: Family>(batch: &mut Batch, table: &Table, networks: Networks<A>) {
     const DESTINATION_NAT: i32 = -100;
+    let Networks { pods, services } = networks;
     let [addresses, ports] =
         [true, false].map(|addresses| add_fronts(batch, table, pods, addresses));
     for (name, hook) in [(c"prerouting", Hook::PreRouting), (c"output", Hook::Out)] {
@@ -90,11 +91,12 @@ fn add_hooks<A: Family>(batch: &mut Batch, table: &Table, pods: Cidr<A>) {
             );
         }
         add_rule(batch, &chain, [jump(addresses.get_name())]);
-        add_rule(
-            batch,
-            &chain,
-            of_this_machine(DESTINATION).into_iter().chain([jump(ports.get_name())]),
-        );
+
+        // The address of the node-local DNS server, and with IPVS every cluster IP, is an address
+        // of this host. A host port must not capture traffic for those.
+        let is_no_cluster_ip = within(destination::<A>, services, true);
+        let is_node_address = of_this_machine(DESTINATION).into_iter().chain(is_no_cluster_ip);
+        add_rule(batch, &chain, is_node_address.chain([jump(ports.get_name())]));
     }
 }
 

@@ -1,0 +1,243 @@
+//! Keeps [`ProtectedPorts`] up to date with the cluster and the host, and reports conflicts.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use client::{Cache, Key, Recorder};
+use daemon::Clock;
+use k8s_openapi::api::core::v1::{Node, ObjectReference};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+
+use crate::config::Config;
+use crate::model::{Address, Model};
+use crate::protected_ports::{Conflicts, Port, ProtectedPorts};
+use crate::routes::{LOOK_PERIOD, own_addresses};
+
+const DNS_PORT: u16 = 53;
+const HTTPS_PORT: u16 = 443;
+/// How long the proxy's start waits for the API server's host name to resolve.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often a lasting conflict is reported again. Events expire after an hour.
+const REPORT_INTERVAL: Duration = Duration::from_secs(30 * 60);
+
+/// Removes protected ports from what Services and pods ask for, and records Warning events.
+pub(crate) struct PortProtector {
+    node_name: String,
+    /// The part of `current` that follows from the configuration alone.
+    configured: ProtectedPorts,
+    current: ProtectedPorts,
+    port_numbers: BTreeSet<u16>,
+    /// The EndpointSlice of the API servers that `current` was computed from.
+    api_servers: Option<EndpointSlice>,
+    /// The addresses of this host's interfaces, and when they were read.
+    interfaces: BTreeSet<IpAddr>,
+    interfaces_read_at: Option<Duration>,
+    /// Services and pods that use a protected port number, on whatever address.
+    watched: BTreeMap<Key, Option<Report>>,
+    events: Recorder,
+    clock: Clock,
+}
+
+/// The last event about an object.
+struct Report {
+    object: ObjectReference,
+    ports: BTreeSet<Port>,
+    at: Duration,
+}
+
+impl Report {
+    fn record(&mut self, events: &Recorder, now: Duration) {
+        let ports: Vec<String> = self.ports.iter().map(Port::to_string).collect();
+        let ports = ports.join(", ");
+        let message = format!(
+            "Port {ports} is not forwarded on host addresses, because the cluster needs it there \
+             (see protected_ports in the proxy's configuration). Use another port or address."
+        );
+
+        events.record(self.object.clone(), "Warning", "HostPortConflict", message);
+        self.at = now;
+    }
+}
+
+impl PortProtector {
+    /// Returns a protector that must be refreshed before its first use.
+    ///
+    /// # Errors
+    /// Fails if the configuration is invalid.
+    pub(crate) async fn new(
+        config: &Config,
+        events: Recorder,
+        clock: Clock,
+    ) -> anyhow::Result<Self> {
+        let configured = ProtectedPorts {
+            ports: config.protected_ports()?,
+            hosts: config.protected_addresses()?,
+            local: config.node_ips()?.into_iter().collect(),
+            listeners: resolve(&config.server).await,
+            dns: config.dns_address()?.map(|address| SocketAddr::new(address, DNS_PORT)),
+        };
+
+        Ok(Self {
+            node_name: config.node_name.clone(),
+            configured,
+            current: ProtectedPorts::default(),
+            port_numbers: BTreeSet::new(),
+            api_servers: None,
+            interfaces: BTreeSet::new(),
+            interfaces_read_at: None,
+            watched: BTreeMap::new(),
+            events,
+            clock,
+        })
+    }
+
+    /// Catches up with the cluster and the host, and repeats the events that are due.
+    ///
+    /// # Errors
+    /// Fails if the host's addresses cannot be listed.
+    pub(crate) fn refresh(&mut self, cache: &Cache, nodes_changed: bool) -> anyhow::Result<Change> {
+        let now = self.clock.monotonic();
+        for report in self.watched.values_mut().flatten() {
+            if now >= report.at + REPORT_INTERVAL {
+                report.record(&self.events, now);
+            }
+        }
+
+        let mut is_stale = nodes_changed || self.interfaces_read_at.is_none();
+        if self.interfaces_read_at.is_none_or(|at| now >= at + LOOK_PERIOD) {
+            let interfaces = interface_addresses()?;
+            is_stale |= interfaces != self.interfaces;
+            self.interfaces = interfaces;
+            self.interfaces_read_at = Some(now);
+        }
+
+        let api_servers = cache.get::<EndpointSlice>("default", "kubernetes");
+        if !is_stale && api_servers.as_deref() == self.api_servers.as_ref() {
+            return Ok(Change::None);
+        }
+        self.api_servers = api_servers.as_deref().cloned();
+
+        let protected = self.compute(&cache.list::<Node>());
+        let port_numbers = protected.port_numbers();
+        let change = if port_numbers != self.port_numbers {
+            Change::Ports
+        } else if protected != self.current {
+            Change::Addresses(self.watched.keys().cloned().collect())
+        } else {
+            Change::None
+        };
+        self.current = protected;
+        self.port_numbers = port_numbers;
+        Ok(change)
+    }
+
+    /// Returns how soon [`Self::refresh`] must run again even if no object changes.
+    pub(crate) fn refresh_interval(&self) -> Option<Duration> {
+        (!self.watched.is_empty()).then_some(LOOK_PERIOD)
+    }
+
+    /// Returns the addresses of other hosts and of the API server. The IPVS and userspace modes
+    /// must not attach these to this host, which would capture all their ports.
+    pub(crate) fn remote_addresses<A: Address>(&self) -> impl Iterator<Item = A> {
+        let listeners = self.current.listeners.iter().map(SocketAddr::ip);
+        let all = self.current.hosts.iter().copied().chain(listeners);
+        all.filter(|address| !self.current.local.contains(address)).filter_map(A::of)
+    }
+
+    /// Removes the protected ports from the models of one object, and reports a new conflict.
+    /// `object` is `None` if the object was deleted.
+    pub(crate) fn filter(
+        &mut self,
+        key: &Key,
+        object: Option<ObjectReference>,
+        ipv4: &mut Model<Ipv4Addr>,
+        ipv6: &mut Model<Ipv6Addr>,
+    ) {
+        let mut conflicts = Conflicts::default();
+        self.current.filter(&self.port_numbers, ipv4, &mut conflicts);
+        self.current.filter(&self.port_numbers, ipv6, &mut conflicts);
+
+        let previous = self.watched.remove(key).flatten();
+        let Some(object) = object.filter(|_| conflicts.depends_on_addresses) else { return };
+
+        let ports = conflicts.rejected;
+        let mut report = previous.filter(|old| old.object.uid == object.uid && old.ports == ports);
+        if report.is_none() && !ports.is_empty() {
+            let now = self.clock.monotonic();
+            report.insert(Report { object, ports, at: now }).record(&self.events, now);
+        }
+        self.watched.insert(key.clone(), report);
+    }
+
+    fn compute(&self, nodes: &[Arc<Node>]) -> ProtectedPorts {
+        let mut protected = self.configured.clone();
+        protected.local.extend(&self.interfaces);
+
+        for node in nodes {
+            let Some(status) = &node.status else { continue };
+            let addresses = status.addresses.iter().flatten();
+            let addresses: Vec<IpAddr> =
+                addresses.filter_map(|entry| entry.address.parse().ok()).collect();
+            let agent =
+                status.daemon_endpoints.as_ref().and_then(|all| all.kubelet_endpoint.as_ref());
+
+            if let Some(port) = agent.and_then(|agent| u16::try_from(agent.port).ok()) {
+                protected.listeners.extend(addresses.iter().map(|ip| SocketAddr::new(*ip, port)));
+            }
+            if node.metadata.name.as_ref() == Some(&self.node_name) {
+                protected.local.extend(&addresses);
+            }
+            protected.hosts.extend(addresses);
+        }
+
+        // Control-plane hosts need not be nodes, and the API server may use any port.
+        if let Some(slice) = &self.api_servers {
+            let addresses =
+                slice.endpoints.iter().flatten().flat_map(|endpoint| &endpoint.addresses);
+            protected.hosts.extend(addresses.filter_map(|address| address.parse::<IpAddr>().ok()));
+
+            let ports =
+                slice.ports.iter().flatten().filter_map(|port| u16::try_from(port.port?).ok());
+            protected.ports.extend(ports.map(Port::tcp));
+        }
+
+        protected.hosts.extend(&protected.local);
+        protected
+    }
+}
+
+/// How the protected ports changed in a refresh.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Change {
+    None,
+    /// The same port numbers are protected on other addresses. This affects only these objects.
+    Addresses(Vec<Key>),
+    /// Other port numbers are protected. This can affect every object.
+    Ports,
+}
+
+fn interface_addresses() -> anyhow::Result<BTreeSet<IpAddr>> {
+    let ipv4 = own_addresses::<Ipv4Addr>()?.into_iter().map(IpAddr::from);
+    let ipv6 = own_addresses::<Ipv6Addr>()?.into_iter().map(IpAddr::from);
+    Ok(ipv4.chain(ipv6).collect())
+}
+
+/// Returns the socket addresses of the API server at `url`, which may be a load balancer's.
+async fn resolve(url: &str) -> BTreeSet<SocketAddr> {
+    let uri = url.parse::<http::Uri>().unwrap_or_default();
+    let Some(host) = uri.host() else { return BTreeSet::new() };
+    let address = format!("{host}:{}", uri.port_u16().unwrap_or(HTTPS_PORT));
+
+    match tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host(address)).await {
+        Ok(Ok(addresses)) => addresses.collect(),
+        Ok(Err(_)) | Err(_) => {
+            tracing::warn!(
+                host,
+                "failed to resolve the API server's name; its address is not protected"
+            );
+            BTreeSet::new()
+        }
+    }
+}

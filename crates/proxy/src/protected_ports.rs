@@ -1,0 +1,270 @@
+//! Keeps Services and `hostPort`s away from the host ports that the cluster needs.
+//!
+//! A Service can name a host's address (`externalIPs`, or a load balancer on node addresses), and
+//! the proxy of every node would then redirect traffic for that address. With the port of the API
+//! server or of SSH, nobody could delete the Service again. Each proxy therefore drops such
+//! frontends before any proxy mode sees them. kube-proxy has no equivalent.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+use std::str::FromStr;
+
+use crate::model::{Address, Front, Model, Protocol};
+
+/// Default of the `protected_ports` setting: SSH, the store's client and peer ports, the API
+/// server, the node agent, and the pod network's VXLAN tunnel.
+pub(crate) const DEFAULT_PORTS: [&str; 6] =
+    ["22/tcp", "2379/tcp", "2380/tcp", "6443/tcp", "10250/tcp", "8472/udp"];
+
+/// A port number with its protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Port {
+    pub(crate) number: u16,
+    pub(crate) protocol: Protocol,
+}
+
+impl Port {
+    pub(crate) fn tcp(number: u16) -> Self {
+        Self { number, protocol: Protocol::Tcp }
+    }
+}
+
+/// A text that does not name a port.
+#[derive(Debug, thiserror::Error)]
+#[error("{0:?} is not a port like \"22/tcp\" or \"8472/udp\"")]
+pub(crate) struct InvalidPort(String);
+
+impl FromStr for Port {
+    type Err = InvalidPort;
+
+    /// Parses `22/tcp`. The protocol defaults to TCP.
+    fn from_str(text: &str) -> Result<Self, InvalidPort> {
+        let invalid = || InvalidPort(text.to_owned());
+        let (number, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
+
+        Ok(Self {
+            number: number.parse().ok().filter(|number| *number > 0).ok_or_else(invalid)?,
+            protocol: Protocol::read(Some(&protocol.to_uppercase())).ok_or_else(invalid)?,
+        })
+    }
+}
+
+impl fmt::Display for Port {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let protocol = match self.protocol {
+            Protocol::Tcp => "TCP",
+            Protocol::Udp => "UDP",
+            Protocol::Sctp => "SCTP",
+        };
+        write!(formatter, "{}/{protocol}", self.number)
+    }
+}
+
+/// The ports and addresses that are protected, as one node sees them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct ProtectedPorts {
+    /// Ports that are protected on every address in `hosts`.
+    pub(crate) ports: BTreeSet<Port>,
+    /// Addresses of the cluster's hosts, including `local`.
+    pub(crate) hosts: BTreeSet<IpAddr>,
+    /// Addresses of this host.
+    pub(crate) local: BTreeSet<IpAddr>,
+    /// TCP ports that are protected on one host only, such as a node agent's non-default port.
+    pub(crate) listeners: BTreeSet<SocketAddr>,
+    /// Where the node-local DNS server listens.
+    pub(crate) dns: Option<SocketAddr>,
+}
+
+/// What [`ProtectedPorts::filter`] found in a model.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Conflicts {
+    /// Ports that were removed from at least one address.
+    pub(crate) rejected: BTreeSet<Port>,
+    /// Whether the model uses a protected port number, so that a new host address can matter.
+    pub(crate) depends_on_addresses: bool,
+}
+
+impl ProtectedPorts {
+    /// Returns every port number that is protected on some address.
+    pub(crate) fn port_numbers(&self) -> BTreeSet<u16> {
+        let listeners = self.listeners.iter().chain(&self.dns).map(SocketAddr::port);
+        self.ports.iter().map(|port| port.number).chain(listeners).collect()
+    }
+
+    /// Removes the frontends and health checks that would take a protected port, and adds them to
+    /// `conflicts`. `numbers` is the result of [`Self::port_numbers`]. Cluster IPs always stay,
+    /// because the API server allocates them.
+    pub(crate) fn filter<A: Address>(
+        &self,
+        numbers: &BTreeSet<u16>,
+        model: &mut Model<A>,
+        conflicts: &mut Conflicts,
+    ) {
+        let mut allows = |address: Option<IpAddr>, port: Port, is_host_port: bool| {
+            if !numbers.contains(&port.number) {
+                return true;
+            }
+            conflicts.depends_on_addresses = true;
+
+            let is_protected = match address {
+                None => self.protects_locally(port),
+                // A `hostIP` can become an address of this host at any time.
+                Some(address) if is_host_port => {
+                    self.protects_locally(port) || self.protects(address, port)
+                }
+                Some(address) => self.protects(address, port),
+            };
+            conflicts.rejected.extend(is_protected.then_some(port));
+            !is_protected
+        };
+
+        model.fronts.retain(|front, backend| match *front {
+            Front::Address(..) if backend.is_cluster_ip() => true,
+            Front::Address(address, protocol, number) => {
+                allows(Some(address.into()), Port { number, protocol }, backend.host_port)
+            }
+            Front::NodePort(protocol, number) => {
+                allows(None, Port { number, protocol }, backend.host_port)
+            }
+        });
+        model.checks.retain(|number, _| allows(None, Port::tcp(*number), false));
+    }
+
+    fn protects(&self, address: IpAddr, port: Port) -> bool {
+        let address = address.to_canonical();
+        let socket = SocketAddr::new(address, port.number);
+
+        // A socket that is bound to the unspecified address listens on all addresses.
+        let is_local =
+            address.is_loopback() || address.is_unspecified() || self.local.contains(&address);
+
+        (is_local && self.protects_locally(port))
+            || (self.hosts.contains(&address) && self.ports.contains(&port))
+            || (port.protocol == Protocol::Tcp && self.listeners.contains(&socket))
+            || self.dns == Some(socket)
+    }
+
+    /// Returns whether `port` is protected on all addresses of this host.
+    fn protects_locally(&self, port: Port) -> bool {
+        let listens_on =
+            |address: &IpAddr| self.listeners.contains(&SocketAddr::new(*address, port.number));
+
+        self.ports.contains(&port)
+            || (port.protocol == Protocol::Tcp && self.local.iter().any(listens_on))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{Ipv4Addr, Ipv6Addr};
+    use std::sync::Arc;
+
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::model::Place;
+
+    fn parse_all<T: FromStr<Err: fmt::Debug> + Ord>(texts: &[&str]) -> BTreeSet<T> {
+        texts.iter().map(|text| text.parse().unwrap()).collect()
+    }
+
+    /// This host is 10.0.0.1 and fd00::1. Another node is 10.0.0.2 and fd00::2.
+    fn protected() -> ProtectedPorts {
+        ProtectedPorts {
+            ports: parse_all(&DEFAULT_PORTS),
+            hosts: parse_all(&["10.0.0.1", "fd00::1", "10.0.0.2", "fd00::2"]),
+            local: parse_all(&["10.0.0.1", "fd00::1"]),
+            listeners: parse_all(&["10.0.0.1:11250", "192.0.2.50:443"]),
+            dns: "10.96.0.10:53".parse().ok(),
+        }
+    }
+
+    /// Returns how many frontends were removed from `model`.
+    fn removed<A: Address>(mut model: Model<A>) -> usize {
+        let protected = protected();
+        let before = model.fronts.len();
+        let mut conflicts = Conflicts::default();
+
+        protected.filter(&protected.port_numbers(), &mut model, &mut conflicts);
+
+        assert_eq!(conflicts.rejected.is_empty(), model.fronts.len() == before);
+        before - model.fronts.len()
+    }
+
+    fn removed_from_service(port: Value, external_ip: &str, balancer_ip: &str) -> usize {
+        let service = json!({
+            "spec": {
+                "clusterIPs": ["10.96.0.9", "fd00:96::9"],
+                "ports": [port, {"port": 80}],
+                "externalIPs": [external_ip],
+            },
+            "status": {"loadBalancer": {"ingress": [{"ip": balancer_ip}]}},
+        });
+        let services = [Arc::new(serde_json::from_value(service).unwrap())];
+
+        removed(Model::<Ipv4Addr>::new(&services, &[], Place::default()))
+            + removed(Model::<Ipv6Addr>::new(&services, &[], Place::default()))
+    }
+
+    #[test]
+    fn service_loses_only_protected_ports_on_host_addresses() {
+        for (address, port, protocol, expected) in [
+            ("10.0.0.1", 6443, "TCP", 1),
+            ("10.0.0.2", 2380, "TCP", 1),
+            ("fd00::2", 22, "TCP", 1),
+            ("::ffff:10.0.0.2", 22, "TCP", 1),
+            ("10.0.0.2", 8472, "UDP", 1),
+            ("fd00::1", 11250, "TCP", 1),
+            ("192.0.2.50", 443, "TCP", 1),
+            ("10.96.0.10", 53, "UDP", 1),
+            ("10.0.0.1", 22, "UDP", 0),
+            ("10.0.0.1", 443, "TCP", 0),
+            ("10.0.0.1", 53, "UDP", 0),
+            ("192.0.2.7", 22, "TCP", 0),
+        ] {
+            let port = json!({"port": port, "protocol": protocol});
+
+            assert_eq!(
+                removed_from_service(port.clone(), address, ""),
+                expected,
+                "{address} {port}"
+            );
+            assert_eq!(
+                removed_from_service(port.clone(), "", address),
+                expected,
+                "{address} {port}"
+            );
+        }
+    }
+
+    #[test]
+    fn node_port_is_protected_in_both_families() {
+        assert_eq!(removed_from_service(json!({"port": 81, "nodePort": 10250}), "", ""), 2);
+        assert_eq!(removed_from_service(json!({"port": 22, "nodePort": 30022}), "", ""), 0);
+    }
+
+    #[test]
+    fn host_port_is_protected_on_any_host_ip() {
+        for (host_ip, port, expected) in
+            [("", 22, 1), ("192.0.2.7", 2379, 1), ("10.96.0.10", 53, 1), ("", 53, 0), ("", 443, 0)]
+        {
+            let ports = json!([{"containerPort": 80, "hostPort": port, "hostIP": host_ip}]);
+            let pod = json!({
+                "spec": {"containers": [{"name": "c", "ports": ports}]},
+                "status": {"podIPs": [{"ip": "10.244.0.5"}]},
+            });
+            let model = crate::host_ports::asked::<Ipv4Addr>(&serde_json::from_value(pod).unwrap());
+
+            assert_eq!(removed(model), expected, "{host_ip}:{port}");
+        }
+    }
+
+    #[test]
+    fn invalid_ports_are_rejected() {
+        assert_eq!("2222".parse::<Port>().unwrap().to_string(), "2222/TCP");
+        for text in ["", "0", "ssh", "70000/tcp", "22/icmp"] {
+            assert!(text.parse::<Port>().is_err(), "{text}");
+        }
+    }
+}
