@@ -43,6 +43,7 @@ mod store_repair;
 mod stories;
 mod streaming;
 mod subcommands;
+mod tenant_limits;
 mod unreliable;
 mod workloads;
 
@@ -97,6 +98,7 @@ fn main() -> ExitCode {
         stories::trials(),
         streaming::trials(),
         subcommands::trials(),
+        tenant_limits::trials(),
         unreliable::trials(),
         workloads::trials(),
     ];
