@@ -22,6 +22,7 @@ use crate::faults;
 
 mod cut_off;
 mod families;
+mod rejoin;
 
 /// The networks of the machines that join, by node and port: on each the first machine is .1 and the other .2. Its own address
 /// is the one on the first of them, and it routes between them.
@@ -45,6 +46,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         ("root_node_machines_join", || machine::block_on(joined())),
         ("root_node_control_plane_survives_its_leader", || machine::block_on(survives())),
         ("root_node_is_cut_off_and_heals", || machine::block_on(cut_off::worker())),
+        ("root_node_worker_rejoins_with_a_new_token", || machine::block_on(rejoin::worker())),
         ("root_node_machines_of_both_families", || machine::block_on(families::both())),
         ("root_node_machines_without_ipv4", || machine::block_on(families::six())),
     ]);

@@ -19,6 +19,7 @@ mod kubectl;
 mod lab_compose;
 mod machines;
 mod modes;
+mod node_credentials;
 mod order;
 mod pods;
 mod policies;
@@ -68,6 +69,7 @@ fn main() -> ExitCode {
         lab_compose::trials(),
         machines::trials(),
         modes::trials(),
+        node_credentials::trials(),
         order::trials(),
         pods::trials(),
         policies::trials(),

@@ -11,6 +11,7 @@ use crate::request::{Action, Request};
 mod certificates;
 mod chain;
 mod classes;
+mod cluster_dns;
 mod devices;
 pub(crate) mod lifecycle;
 mod limits;
@@ -176,6 +177,7 @@ pub(crate) async fn validate(review: &mut Review<'_>) -> Result<(), ApiError> {
     pods::validate_resize(review)?;
     classes::validate_runtime(review)?;
     certificates::validate(review)?;
+    cluster_dns::validate(review).await?;
     devices::validate(review)?;
     rbac::validate(review)?;
     policies::author_reads_params(review).await?;

@@ -20,6 +20,8 @@ const MANIFESTS: [&str; 3] = [
     include_str!("../../../deploy/manifests/rbac.jsonl"),
     include_str!("../../../deploy/manifests/components.jsonl"),
 ];
+/// Rules that earlier releases granted and that an upgrade removes. One role per line.
+const RETIRED_RULES: &str = include_str!("../../../deploy/manifests/retired-rules.jsonl");
 /// Who owns what the server writes by itself.
 pub(crate) const MANAGER: &str = "kube-apiserver";
 /// Upstream's part that keeps flow control has a name of its own.
@@ -67,7 +69,8 @@ pub(crate) fn parse(line: &str) -> anyhow::Result<Value> {
         .map_err(|error| anyhow::anyhow!("manifest {line:.60}: {error}"))
 }
 
-fn request(api: &Api, object: &Value) -> anyhow::Result<Request> {
+/// Returns a request by the API server itself for `object`.
+pub(crate) fn request(api: &Api, object: &Value) -> anyhow::Result<Request> {
     let (version, kind) = api::meta::type_meta(object);
     let (group, version) = api::catalog::split_api_version(version);
     let catalog = api.catalog.load();
@@ -79,7 +82,8 @@ fn request(api: &Api, object: &Value) -> anyhow::Result<Request> {
     Ok(Request::own(resource, "", place, Action::Get { version: String::new() }))
 }
 
-fn options() -> WriteOptions {
+/// Returns the options of the API server's own writes.
+pub(crate) fn options() -> WriteOptions {
     WriteOptions { manager: MANAGER.into(), manager_given: true, ..WriteOptions::default() }
 }
 
@@ -109,9 +113,10 @@ async fn reconcile(api: &Arc<Api>, wanted: &Value) -> anyhow::Result<()> {
     if request.resource.group != RBAC_GROUP {
         return Ok(());
     }
+    let retired = retired_rules(wanted)?;
     let change = |old: Option<&Value>| {
         let old = old.ok_or_else(|| request.not_found())?;
-        Ok(Change::to(restored(old, wanted)))
+        Ok(Change::to(restored(old, wanted, &retired)))
     };
     let options = options();
     let track = Track::Update(&options);
@@ -121,8 +126,23 @@ async fn reconcile(api: &Arc<Api>, wanted: &Value) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// An object of ours with everything that it should have. Pure.
-fn restored(old: &Value, wanted: &Value) -> Value {
+/// Returns the rules that earlier releases put into `role` and that it must no longer have.
+fn retired_rules(role: &Value) -> anyhow::Result<Vec<Value>> {
+    for line in RETIRED_RULES.lines() {
+        let retired = parse(line)?;
+        if retired["kind"] == role["kind"]
+            && api::meta::namespace(&retired) == api::meta::namespace(role)
+            && api::meta::name(&retired) == api::meta::name(role)
+        {
+            return Ok(retired["rules"].items().to_vec());
+        }
+    }
+
+    Ok(Vec::new())
+}
+
+/// An object of ours with everything that it should have, and without the `retired` rules. Pure.
+fn restored(old: &Value, wanted: &Value, retired: &[Value]) -> Value {
     let mut object = old.clone();
     if api::meta::annotation(old, "rbac.authorization.kubernetes.io/autoupdate") == Some("false") {
         return object;
@@ -131,6 +151,9 @@ fn restored(old: &Value, wanted: &Value) -> Value {
         for (key, value) in wanted["metadata"][field].members() {
             object.set_at(&["metadata", field, key], value.clone());
         }
+    }
+    if let Some(rules) = object.get_mut("rules").and_then(Value::as_array_mut) {
+        rules.retain(|rule| !retired.contains(rule));
     }
     // The rules of an aggregated role belong to the controller.
     let lists =
@@ -231,7 +254,7 @@ mod tests {
             ),
         ];
         for (old, label, rules) in cases {
-            let restored = restored(&object(old), &wanted);
+            let restored = restored(&object(old), &wanted, &[]);
             assert_eq!(restored["metadata"]["labels"]["a"].text(), label, "{old}");
             assert_eq!(restored["rules"].items().len(), rules, "{old}");
         }

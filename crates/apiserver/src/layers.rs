@@ -5,4 +5,5 @@ pub(crate) mod authorize;
 pub(crate) mod legacy;
 mod machine;
 pub(crate) mod node;
+pub(crate) mod node_component;
 pub(crate) mod rbac;

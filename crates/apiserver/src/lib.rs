@@ -38,6 +38,7 @@ mod presence;
 mod registry;
 mod request;
 mod services;
+mod serving_names;
 mod storage;
 mod webhook;
 
@@ -96,7 +97,7 @@ async fn connect(
     ctx.health.missing("etcd");
     let catalog = Catalog::builtin();
     let catalog = if config.metrics_api { catalog.with_metrics() } else { catalog };
-    let etcd = storage::etcd::Etcd::new(store, ctx);
+    let etcd = storage::etcd::Etcd::new(store.clone(), ctx);
     let mut prefixes: Vec<String> =
         catalog.all().iter().filter(|r| r.stored).map(|r| r.storage_prefix.to_string()).collect();
     prefixes.extend(["ironclad".into(), presence::SHELF.into()]);
@@ -149,6 +150,7 @@ async fn connect(
         aggregate: aggregate::Aggregate::default(),
     });
     bootstrap::create(&api, advertised(config)?, ctx).await.context("create the first objects")?;
+    serving_names::start(&api, config, advertised(config)?.ip(), store, ctx)?;
     custom::start(&api, ctx);
     aggregate::start(&api, ctx, client_authority(config)?);
     if config.store.compaction_interval_s > 0 {

@@ -8,9 +8,12 @@
 pub mod bootstrap;
 pub mod cluster;
 pub mod identity;
+pub mod node_component;
 pub mod pin;
 pub mod pki;
+pub mod previous_certificate;
 pub mod request;
+pub mod serving_names;
 pub mod token;
 
 pub use identity::User;

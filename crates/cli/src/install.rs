@@ -16,6 +16,7 @@ use crate::join::Invitation;
 use crate::layout::Layout;
 use crate::member::Member;
 use crate::node::{self, IMAGES};
+use crate::rejoin::rejoin_if_expired;
 use crate::{address, join, status, target};
 
 const PROGRAMS: &str = "/usr/bin";
@@ -427,6 +428,9 @@ fn joined(args: &Args, layout: &Layout) -> anyhow::Result<()> {
     let place = &args.place;
     if !layout.member().exists() && !place.dry_run {
         join::enroll(&args.invitation, layout)?;
+    }
+    if !place.dry_run && rejoin_if_expired(&args.invitation, layout)? && place.is_live() {
+        place.systemctl(&["try-restart", "ironclad"])?;
     }
     place.start_one(JOINED)
 }

@@ -76,6 +76,7 @@ pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
         bail!("process {pid} runs from {} already", layout.dir().display());
     }
     daemon::tls::install_provider();
+    crate::rejoin::rejoin_if_expired(&args.invitation, &layout)?;
     let member = match Member::open(&layout)? {
         Some(member) => member,
         None => {
@@ -85,6 +86,9 @@ pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
     };
     let member = Arc::new(member);
     if args.detach {
+        if member.place.initial_cluster.is_none() {
+            member.check_node_certificate()?;
+        }
         process::detach(&layout, ready(&member, &layout))?;
         crate::say!("Node {} is ready.", member.place.node);
         return Ok(());
@@ -125,7 +129,8 @@ pub(crate) fn enroll(args: &Invitation, layout: &Layout) -> anyhow::Result<()> {
     let ca = auth::pin::authority(&host, port, hash)
         .with_context(|| format!("{host}:{port} is not the cluster that the fingerprint is of"))?;
     let url = format!("https://{}:{port}", address::in_url(&host));
-    let node = args.node_name.clone().unwrap_or_else(address::node_name);
+    let previous_name = Member::open(layout)?.map(|member| member.place.node);
+    let node = args.node_name.clone().or(previous_name).unwrap_or_else(address::node_name);
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     runtime.block_on(async {
         let ctx = Context::new(CancellationToken::new());
@@ -208,7 +213,7 @@ async fn run(
         ctx.health.started();
         tokio::select! {
             () = inner.shutdown.cancelled() => {}
-            () = member.renewed(&inner) => tracing::info!("certificates renewed"),
+            () = member.renewed(&node.addresses, &inner) => tracing::info!("certificates renewed"),
         }
         inner.shutdown.cancel();
         inner.tasks.join().await?;
@@ -257,6 +262,7 @@ async fn ready(member: &Member, layout: &Layout) -> anyhow::Result<()> {
     loop {
         let node = client.get::<NodeObject>("", &member.place.node).await;
         if node.is_ok_and(|node| NodeLine::from(&node).ready) {
+            member.warn_if_not_serving(layout).await;
             return Ok(());
         }
         tokio::time::sleep(std::time::Duration::from_millis(100)).await;

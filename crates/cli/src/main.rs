@@ -37,6 +37,7 @@ mod node;
 mod nodes;
 mod overview;
 mod process;
+mod rejoin;
 mod rollout;
 mod servers;
 mod simulate;

@@ -247,7 +247,8 @@ async fn agent(
             Ok(())
         }
         Hub::Outside(member) => {
-            let serving = member.serving(&config.node_ip, &ctx).await?;
+            let serving = member.wait_for_serving(&config.node_ip, &ctx).await;
+            let Some(serving) = serving else { return Ok(()) };
             node_agent::serve(&config.listen, &serving, service, ctx).await
         }
     }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::quantity::Quantity;
+use auth::node_component::BOUND_CREDENTIALS_ANNOTATION;
 use client::transport::Patch;
 use client::{Cache, Client, Error};
 use daemon::{Backoff, Context, jitter};
@@ -157,7 +158,11 @@ pub fn node(settings: &Settings, machine: &Machine, seen: &Seen, now: Timestamp)
         metadata: ObjectMeta {
             name: Some(settings.name.clone()),
             labels: Some(labels(settings)),
-            annotations: Some([(ATTACHED_BY_CONTROLLER.to_owned(), "true".to_owned())].into()),
+            annotations: Some(
+                [ATTACHED_BY_CONTROLLER, BOUND_CREDENTIALS_ANNOTATION]
+                    .map(|key| (key.to_owned(), "true".to_owned()))
+                    .into(),
+            ),
             ..Default::default()
         },
         spec: Some(NodeSpec { taints, ..Default::default() }),
@@ -546,6 +551,7 @@ impl Keeper {
             };
         };
         self.keep_labels(stored).await?;
+        self.annotate_bound_credentials(stored).await?;
         let old = stored.status.clone().unwrap_or_default();
         let mut wanted = status(Some(&old), &self.settings, &machine, seen, now);
         if wanted.node_info.as_ref().is_some_and(|i| i.container_runtime_version.is_empty()) {
@@ -567,6 +573,17 @@ impl Keeper {
         }
         let patch = Patch::Merge(json!({"metadata": {"labels": missing}}));
         self.client.patch::<Node>("", &self.settings.name, "", patch).await.map(drop)
+    }
+
+    /// Tells the API server that this node was upgraded and needs no legacy certificates.
+    async fn annotate_bound_credentials(&self, stored: &Node) -> Result<(), Error> {
+        let annotations = stored.metadata.annotations.as_ref();
+        if annotations.is_some_and(|all| all.contains_key(BOUND_CREDENTIALS_ANNOTATION)) {
+            return Ok(());
+        }
+
+        let patch = json!({"metadata": {"annotations": {BOUND_CREDENTIALS_ANNOTATION: "true"}}});
+        self.client.patch::<Node>("", &self.settings.name, "", Patch::Merge(patch)).await.map(drop)
     }
 
     async fn keep_lease(&self) {

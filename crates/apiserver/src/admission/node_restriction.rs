@@ -6,6 +6,7 @@ use api::error::ApiError;
 use api::object::Value;
 
 use super::Review;
+use crate::request::Request;
 
 const LEASES: &str = "kube-node-lease";
 const MIRROR: &str = "kubernetes.io/config.mirror";
@@ -142,13 +143,40 @@ fn names_any(value: &Value, keys: &[&str]) -> bool {
     }
 }
 
+/// Rejects a node's update of another node's pod before the request body is applied.
+///
+/// The error for a malformed patch quotes the patched object, and a JSON patch can test any field,
+/// so a rejection during admission would come too late to keep the pod's spec secret.
+///
+/// # Errors
+/// 403, in the same words as [`admit`].
+pub(crate) fn check_before_update(request: &Request, old: &Value) -> Result<(), ApiError> {
+    let Some(node) = request.user.node() else { return Ok(()) };
+    let resource = &request.resource;
+    if !resource.group.is_empty() || resource.plural != "pods" || request.subresource != "status" {
+        return Ok(());
+    }
+
+    own_pod_status(old, node).map_err(|message| ApiError::Forbidden {
+        resource: resource.resource_name(),
+        name: request.name.clone(),
+        message,
+        causes: Vec::new(),
+    })
+}
+
+fn own_pod_status(pod: &Value, node: &str) -> Decision {
+    if node_of(pod) == node {
+        return Ok(());
+    }
+    Err(format!(
+        "node {node:?} can only update pod status for pods with spec.nodeName set to itself"
+    ))
+}
+
 fn pod_status(review: &Review<'_>, node: &str) -> Decision {
     let Some(old) = review.old else { return Ok(()) };
-    if node_of(old) != node {
-        return Err(format!(
-            "node {node:?} can only update pod status for pods with spec.nodeName set to itself"
-        ));
-    }
+    own_pod_status(old, node)?;
     let labels = |pod: &Value| pod["metadata"]["labels"].clone();
     if labels(old) != labels(review.object) {
         return Err(format!("node {node:?} cannot update labels through pod status"));
@@ -171,6 +199,17 @@ fn own_node(review: &Review<'_>, node: &str) -> Decision {
     if review.deletes() {
         return Ok(());
     }
+
+    // Every node routes a pod CIDR to its owner, so only the IPAM controller may assign one.
+    let old_spec = &review.old.unwrap_or(&Value::Null)["spec"];
+    let changes = |field: &str| {
+        let new = &review.object["spec"][field];
+        *new != old_spec[field] && !(new.is_empty() && old_spec[field].is_empty())
+    };
+    if changes("podCIDR") || changes("podCIDRs") {
+        return Err(format!("node {node:?} is not allowed to set its own podCIDR"));
+    }
+
     let Some(old) = review.old else {
         let forbidden = forbidden_labels(&review.object["metadata"]["labels"], &Value::Null);
         if forbidden.is_empty() {

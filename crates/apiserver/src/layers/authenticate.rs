@@ -62,7 +62,7 @@ impl Authenticator {
         if let Some(peer) = parts.extensions.get::<Peer>()
             && let Some(leaf) = peer.certificate()
         {
-            let read = || User::from_certificate(leaf).map(Arc::new);
+            let read = || certificate_user(leaf).map(Arc::new);
             let user = peer.get_or_make(read).unwrap_or_else(read);
             return user.ok_or(ApiError::Unauthorized);
         }
@@ -131,6 +131,16 @@ impl Authenticator {
                 .filter(|_| bound.pod.is_none())
                 .is_none_or(|node| there("minions", node.name.clone(), &node.uid))
     }
+}
+
+/// Returns the user of a verified client certificate.
+fn certificate_user(der: &[u8]) -> Option<User> {
+    let mut user = User::from_certificate(der)?;
+    if auth::node_component::is_legacy_certificate(der) {
+        user.groups.push(auth::node_component::LEGACY_GROUP.to_owned());
+    }
+
+    Some(user)
 }
 
 /// The user to act as: the one that `Impersonate-*` headers name, if `user` may do that; for everything, or

@@ -7,6 +7,7 @@ use api::object::Value;
 use arc_swap::ArcSwap;
 use auth::User;
 
+use super::node_component::NodeBinding;
 use super::rbac::{Attributes, Objects, Policy};
 use crate::storage::cache::Cache;
 
@@ -52,6 +53,10 @@ impl Authorizer {
 
     /// Whether `user` may do what is asked.
     pub(crate) fn allows(&self, user: &User, ask: &Attributes<'_>) -> bool {
+        if self.has_lost_its_node(user, ask) {
+            return false;
+        }
+
         user.in_group(auth::identity::MASTERS)
             || user.node().is_some_and(|node| self.node_allows(node, ask))
             || self.with_policy(|policy| policy.allows(user, ask))
@@ -59,6 +64,10 @@ impl Authorizer {
 
     /// Whether `user` may do what is asked, and what RBAC says of it.
     pub(crate) fn explain(&self, user: &User, ask: &Attributes<'_>) -> (bool, Option<String>) {
+        if self.has_lost_its_node(user, ask) {
+            return (false, None);
+        }
+
         if user.in_group(auth::identity::MASTERS)
             || user.node().is_some_and(|node| self.node_allows(node, ask))
         {
@@ -84,6 +93,11 @@ impl Authorizer {
             selects.then(|| api::selector::FieldSelector::parse(ask.fields).ok()).flatten();
         let name = fields.as_ref().and_then(|all| all.pinned("metadata.name")).unwrap_or(ask.name);
         self.check(user, &Attributes { name, ..ask })
+    }
+
+    /// Returns whether `user` holds a proxy or DNS certificate of a Node that does not exist.
+    fn has_lost_its_node(&self, user: &User, ask: &Attributes<'_>) -> bool {
+        NodeBinding::for_request(&self.cache, user, ask).is_some_and(|mut node| !node.is_valid())
     }
 
     /// What a node may do: what its pods' needs say, else what its role says.

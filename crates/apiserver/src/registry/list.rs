@@ -12,6 +12,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 
 use super::{Api, forms, shelf_key, store_error};
+use crate::layers::node_component::Redaction;
 use crate::request::{List, ListOptions, Outcome, Request};
 use crate::storage::cache::Found;
 use crate::storage::entry::Entry;
@@ -242,9 +243,11 @@ impl Api {
     ) -> Result<List, ApiError> {
         let page = self.entries(request, options).await?;
         let resource = &request.resource;
+        let redaction = Redaction::for_request(request);
+        let items = page.entries.into_iter().map(|(_, entry)| served(resource, entry));
         Ok(List {
             revision: page.revision,
-            items: page.entries.into_iter().map(|(_, entry)| served(resource, entry)).collect(),
+            items: items.map(|entry| redaction.apply(entry)).collect(),
             continue_token: page.continue_token,
             remaining: page.remaining,
         })

@@ -376,6 +376,9 @@ impl Api {
         track: &Track<'_>,
     ) -> Result<Decided, ApiError> {
         let resource = &request.resource;
+        if let Some(old) = old {
+            admission::node_restriction::check_before_update(request, old)?;
+        }
         let Change { mut object, pinned } = change(old)?;
         let Some(old) = old else {
             return Ok(Decided { object, pinned, claims: Claims::default() });

@@ -9,6 +9,7 @@ use tokio::sync::oneshot::error::TryRecvError;
 
 use super::list::{Filter, converts, parse_version, served};
 use super::{Api, forms, shelf_key};
+use crate::layers::node_component::{NodeBinding, Redaction};
 use crate::request::{ListOptions, Outcome, Request, WatchOptions};
 use crate::storage::cache::{Cache, Change, Next, Shelf};
 use crate::storage::entry::Entry;
@@ -60,6 +61,9 @@ pub(crate) struct Watcher {
     /// Set while it has seen all that concerns it.
     alarm: Option<Alarm>,
     filter: Filter,
+    redaction: Redaction,
+    /// The Node that the client's certificate depends on. The watch ends when it is deleted.
+    node_binding: Option<NodeBinding>,
     /// Key prefix, or the one key.
     scope: String,
     at: i64,
@@ -121,7 +125,11 @@ impl Watcher {
         Ok(self.take(&changes))
     }
 
-    fn changes(&self) -> Result<Vec<Arc<Change>>, ApiError> {
+    fn changes(&mut self) -> Result<Vec<Arc<Change>>, ApiError> {
+        if self.node_binding.as_mut().is_some_and(|binding| !binding.is_valid()) {
+            return Err(ApiError::Unauthorized);
+        }
+
         match self.shelf.after(self.at, BATCH_CHANGES) {
             Next::Gone => Err(too_old(self.at)),
             Next::Changes(changes) => Ok(changes),
@@ -186,7 +194,7 @@ impl Watcher {
 
     fn show(&self, kind: EventKind, entry: Arc<Entry>) -> Event {
         let entry = if self.converts { served(&self.resource, entry) } else { entry };
-        Event { kind, entry, initial_end: false }
+        Event { kind, entry: self.redaction.apply(entry), initial_end: false }
     }
 
     fn in_scope(&self, key: &str) -> bool {
@@ -245,6 +253,12 @@ impl Api {
             cache: self.cache.clone(),
             shelf,
             filter,
+            redaction: Redaction::for_request(request),
+            node_binding: NodeBinding::for_request(
+                &self.cache,
+                &request.user,
+                &request.attributes(),
+            ),
             scope,
             at: 0,
             ready: VecDeque::new(),

@@ -17,6 +17,7 @@ use super::{
 };
 use crate::layout::Layout;
 use crate::member::{Member, NODE, SERVING};
+use crate::rejoin::rejoin_if_expired;
 use crate::{address, join, node, servers, target};
 
 const AGENT: &str = "node-agent";
@@ -64,12 +65,13 @@ pub(super) fn install(args: &Args, layout: &Layout) -> anyhow::Result<()> {
     // The timer waits for an upgrade, and an upgrade for the timer.
     let turn = std::fs::File::open(place.at(SETTINGS)).context("open the settings")?;
     turn.lock().context("lock the settings")?;
+    let rejoined = rejoin_if_expired(&args.invitation, layout)?;
     let mut member = Member::open(layout)?.context("this machine has not joined")?;
     let ctx = Context::new(CancellationToken::new());
     // It asks with the proxy's certificate, which may be what has to be renewed.
     let discovered = target::block(discover(&mut member, layout));
     let own = addresses(args, &member)?;
-    let changed = put_environment(place, &member, &own)?;
+    let changed = put_environment(place, &member, &own)? || rejoined;
     if args.discover || args.certificates {
         // Even if renewal fails: the next run would not know that the environment has changed.
         let renewed = target::block(member.renew(&ctx));
@@ -77,14 +79,20 @@ pub(super) fn install(args: &Args, layout: &Layout) -> anyhow::Result<()> {
         renewed?;
         discovered?;
     } else {
+        // An upgrade replaces legacy certificates before the new node agent reports that it has.
+        let changed = target::block(member.renew(&ctx))? || changed;
         discovered?;
         let cluster = place.networks()?;
         node::remember_services(layout, &cluster.service_cidr)?;
         place.in_turn(put_common(place)? || changed, |daemon, owed| {
-            match OWN.contains(&daemon.name) {
-                true => place.renew(daemon, &cluster, owed),
-                false => Ok(()),
+            if daemon.name != AGENT {
+                return Ok(());
             }
+
+            // The proxy and DNS become ready only after the agent has registered the Node.
+            place.renew(daemon, &cluster, owed)?;
+            let mut others = DAEMONS.iter().filter(|d| d.name != AGENT && OWN.contains(&d.name));
+            others.try_for_each(|other| place.renew(other, &cluster, owed))
         })?;
         place.start(DISCOVER, false)?;
         if !place.is_live() {

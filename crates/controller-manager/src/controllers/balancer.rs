@@ -61,6 +61,16 @@ impl Pools {
         POOLS.get_or_init(|| self);
     }
 
+    /// Returns the pools that the controller allocates from.
+    pub(crate) fn configured() -> Self {
+        POOLS.get().cloned().unwrap_or_default()
+    }
+
+    /// Returns whether `address` is in one of the pools.
+    pub(crate) fn contains(&self, address: IpAddr) -> bool {
+        self.0.iter().any(|pool| pool.contains(&address))
+    }
+
     /// The address of a family for a Service: what it `wants`, else what it has, else the first that is free; none where no pool is
     /// of that family.
     fn choose(

@@ -6,11 +6,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use auth::cluster::API_HOSTS;
+use auth::node_component::{is_node_component, node_group};
 use auth::pki::Authority;
 use auth::request::CertificateRequest;
 use client::queue::Queue;
-use client::transport::Scope;
 use client::{Action, Cache, Client, Controller, Error, Key, Kind, Patch, Plan, Wake};
 use daemon::Context;
 use jiff::Timestamp;
@@ -18,16 +17,17 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::certificates::v1::{
     CertificateSigningRequest, CertificateSigningRequestCondition,
 };
-use k8s_openapi::api::core::v1::{Endpoints, Node, Service};
 use parking_lot::RwLock;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
+mod node_identity;
+mod serving_policy;
+
 const CLIENT: &str = "kubernetes.io/kube-apiserver-client";
 const KUBELET_CLIENT: &str = "kubernetes.io/kube-apiserver-client-kubelet";
 const KUBELET_SERVING: &str = "kubernetes.io/kubelet-serving";
-/// The parts of a node that have users of their own.
-const NODE_PARTS: [&str; 2] = ["system:kube-proxy", "system:serviceaccount:kube-system:dns"];
+const NODE_USER_PREFIX: &str = "system:node:";
 /// The longest that a certificate holds, and how long one holds for which nothing is said.
 const LIFE: Duration = Duration::from_secs(365 * 86_400);
 /// How long requests are kept that were decided, and that nobody has decided.
@@ -123,9 +123,17 @@ fn sign(
 ) -> Result<String, String> {
     let spec = &request.spec;
     let usages = spec.usages.clone().unwrap_or_default();
-    let asked = CertificateRequest::parse(&spec.request.0)
+    let mut asked = CertificateRequest::parse(&spec.request.0)
         .map_err(|error| format!("unable to parse csr {:?}: {error}", request.metadata.name))?;
     allowed(&spec.signer_name, &asked, &usages)?;
+
+    // The signer adds the binding, so that it also applies to workers of an earlier release.
+    if let Some(node) = spec.username.as_ref().and_then(|user| user.strip_prefix(NODE_USER_PREFIX))
+        && is_node_component(&asked.name)
+    {
+        asked.groups = vec![node_group(node)];
+    }
+
     let seconds = spec.expiration_seconds.and_then(|s| u64::try_from(s).ok());
     let life = seconds.map_or(LIFE, Duration::from_secs).min(LIFE);
     authority.sign(&asked, &usages, now.as_second(), life).map_err(|error| error.to_string())
@@ -172,7 +180,9 @@ pub async fn approve(client: Client, cache: Cache, ctx: Context, leading: Cancel
         let request = cache.at::<CertificateSigningRequest>(&key);
         let asked = request.as_ref().and_then(|request| Some((request, permission(request)?)));
         let done = match asked {
-            Some((request, asked)) => approve_one(&client, request, &asked, ctx.clock.now()).await,
+            Some((request, asked)) => {
+                approve_one(&client, &cache, request, &asked, ctx.clock.now()).await
+            }
             None => Ok(true),
         };
         match done {
@@ -190,19 +200,42 @@ pub async fn approve(client: Client, cache: Cache, ctx: Context, leading: Cancel
 
 /// A request that is approved without a person, if its author may create this subresource of requests.
 #[derive(Debug, PartialEq, Eq)]
-struct Asked<'r> {
+struct Asked {
     subresource: &'static str,
     message: &'static str,
-    /// Whose names and addresses these have to be.
-    node: &'r str,
-    serves: Vec<String>,
+    check: Check,
+}
+
+/// What the approver verifies in addition to the author's permission.
+#[derive(Debug, PartialEq, Eq)]
+enum Check {
+    None,
+    /// The author may act as this node.
+    Join {
+        node: String,
+    },
+    /// These names and addresses belong to the node.
+    Serving {
+        node: String,
+        hosts: Vec<String>,
+    },
+}
+
+/// The approver's decision about a request.
+#[derive(Debug, PartialEq, Eq)]
+enum Verdict {
+    Approve,
+    /// Denied, with a message that tells the requester what to do.
+    Deny(String),
+    /// Left to a later attempt or to an administrator.
+    Pending,
 }
 
 /// What a request's author must be permitted; none for requests that a person decides.
 ///
 /// Client certificates of nodes are upstream's. What nodes serve with, and what the proxy and the DNS on them are known by, is
 /// approved here as well: a machine that joins needs all of it.
-fn permission(request: &CertificateSigningRequest) -> Option<Asked<'_>> {
+fn permission(request: &CertificateSigningRequest) -> Option<Asked> {
     let (signer, author) = (request.spec.signer_name.as_str(), request.spec.username.as_deref()?);
     if ["Approved", "Denied"].iter().any(|kind| condition(request, kind).is_some()) {
         return None;
@@ -210,7 +243,8 @@ fn permission(request: &CertificateSigningRequest) -> Option<Asked<'_>> {
     let asked = CertificateRequest::parse(&request.spec.request.0).ok()?;
     allowed(signer, &asked, request.spec.usages.as_deref().unwrap_or_default()).ok()?;
     let own = asked.name == author;
-    let node = author.strip_prefix("system:node:").unwrap_or_default();
+    let node = asked.name.strip_prefix(NODE_USER_PREFIX).unwrap_or_default().to_owned();
+    let has_only_a_name = asked.groups.is_empty() && asked.hosts.is_empty() && asked.others == 0;
     let (subresource, message) = match signer {
         KUBELET_CLIENT if own => (
             "selfnodeclient",
@@ -223,62 +257,30 @@ fn permission(request: &CertificateSigningRequest) -> Option<Asked<'_>> {
             "selfnodeserver",
             "Auto approving self kubelet server certificate after SubjectAccessReview.",
         ),
-        CLIENT if NODE_PARTS.contains(&asked.name.as_str()) && asked.groups.is_empty() => {
+        CLIENT if is_node_component(&asked.name) && has_only_a_name => {
             ("nodepart", "Auto approving certificate of a node's part after SubjectAccessReview.")
         }
         _ => return None,
     };
-    Some(Asked { subresource, message, node, serves: asked.hosts })
-}
 
-/// Whether a certificate for `host` lets `node` be nobody but itself: it is its name, or an address that it has said is its
-/// own, and that neither another node nor an API server has. Names of Services are nobody's.
-fn owns(node: &str, host: &str, nodes: &[Node], servers: &Endpoints) -> bool {
-    let has = |node: &&Node| {
-        let addresses = node.status.iter().flat_map(|s| s.addresses.iter().flatten());
-        addresses.into_iter().any(|a| a.address == host)
+    // An administrator can issue any certificate anyway.
+    let is_admin = request.spec.groups.iter().flatten().any(|g| g == auth::identity::MASTERS);
+    let check = match signer {
+        KUBELET_SERVING => Check::Serving { node, hosts: asked.hosts },
+        KUBELET_CLIENT if !own && !is_admin => Check::Join { node },
+        _ => Check::None,
     };
-    let holders: Vec<_> = nodes.iter().filter(has).map(|n| n.metadata.name.as_deref()).collect();
-    let mut served = servers.subsets.iter().flatten().flat_map(|s| s.addresses.iter().flatten());
-    match host.parse::<std::net::IpAddr>() {
-        Ok(ip) => {
-            !ip.is_loopback()
-                && holders == [Some(node)]
-                && !served.any(|address| address.ip == host)
-        }
-        Err(_) => {
-            host == node
-                && !API_HOSTS.contains(&host)
-                && host.split('.').all(|label| label != "svc")
-        }
-    }
+    Some(Asked { subresource, message, check })
 }
 
-async fn all_owned(client: &Client, asked: &Asked<'_>) -> Result<bool, Error> {
-    if asked.serves.is_empty() {
-        return Ok(true);
-    }
-    let addresses = Scope { projection: vec!["status.addresses".to_owned()], ..Scope::default() };
-    let (nodes, _) = client.list::<Node>(&addresses).await?;
-    let servers = client.get::<Endpoints>("default", "kubernetes").await?;
-    let front =
-        client.get::<Service>("default", "kubernetes").await?.spec.and_then(|spec| spec.cluster_ip);
-    Ok(asked
-        .serves
-        .iter()
-        .all(|host| Some(host) != front.as_ref() && owns(asked.node, host, &nodes, &servers)))
-}
-
-/// Approves a request if its author may have it; false where that cannot be said yet.
+/// Approves or denies a request. Returns `false` if it stays pending.
 async fn approve_one(
     client: &Client,
+    cache: &Cache,
     request: &CertificateSigningRequest,
-    asked: &Asked<'_>,
+    asked: &Asked,
     now: Timestamp,
 ) -> Result<bool, Error> {
-    if !all_owned(client, asked).await? {
-        return Ok(false);
-    }
     let review = json!({"apiVersion": "authorization.k8s.io/v1", "kind": "SubjectAccessReview", "spec": {
         "user": request.spec.username, "uid": request.spec.uid, "groups": request.spec.groups,
         "extra": request.spec.extra,
@@ -296,19 +298,43 @@ async fn approve_one(
     if answer["status"]["allowed"] != true {
         return Ok(false);
     }
-    let change = approval(request, asked, now);
+
+    let verdict = match &asked.check {
+        Check::None => Verdict::Approve,
+        Check::Join { node } => node_identity::decide_join(client, request, node).await?,
+        Check::Serving { node, hosts } => {
+            node_identity::decide_serving(client, cache, request, node, hosts).await?
+        }
+    };
+    let change = match verdict {
+        Verdict::Approve => approval(request, asked, now),
+        Verdict::Deny(message) => condition_patch(request, "Denied", "AutoDenied", &message, now),
+        Verdict::Pending => return Ok(false),
+    };
+
     let name = request.metadata.name.as_deref().unwrap_or_default();
     client.patch::<CertificateSigningRequest>("", name, "approval", Patch::Merge(change)).await?;
     Ok(true)
 }
 
 /// The patch that approves a request.
-fn approval(request: &CertificateSigningRequest, asked: &Asked<'_>, now: Timestamp) -> Value {
+fn approval(request: &CertificateSigningRequest, asked: &Asked, now: Timestamp) -> Value {
+    condition_patch(request, "Approved", "AutoApproved", asked.message, now)
+}
+
+/// Returns the patch that adds a condition, unless the request has changed meanwhile.
+fn condition_patch(
+    request: &CertificateSigningRequest,
+    condition_type: &str,
+    reason: &str,
+    message: &str,
+    now: Timestamp,
+) -> Value {
     let at = now.strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
     let held = request.status.as_ref().and_then(|s| s.conditions.as_ref());
     let mut conditions: Vec<Value> = held.into_iter().flatten().map(|c| json!(c)).collect();
-    conditions.push(json!({"type": "Approved", "status": "True", "reason": "AutoApproved",
-        "message": asked.message, "lastUpdateTime": at, "lastTransitionTime": at}));
+    conditions.push(json!({"type": condition_type, "status": "True", "reason": reason,
+        "message": message, "lastUpdateTime": at, "lastTransitionTime": at}));
     json!({
         "metadata": {"resourceVersion": request.metadata.resource_version},
         "status": {"conditions": conditions},
@@ -382,32 +408,6 @@ mod tests {
         assert!(permission(&request(CLIENT, &NODE_USAGES, json!([]))).is_none());
         assert!(permission(&request(KUBELET_CLIENT, &NODE_USAGES, approved())).is_none());
     }
-    #[test]
-    fn a_node_serves_as_nobody_else() {
-        let node = |name: &str, address: &str| -> Node {
-            let addresses = json!([{"type": "InternalIP", "address": address}]);
-            let node = json!({"metadata": {"name": name}, "status": {"addresses": addresses}});
-            serde_json::from_value(node).unwrap()
-        };
-        let nodes = [node("a", "10.0.0.1"), node("b", "10.0.0.2"), node("c", "10.0.0.2")];
-        let servers = json!({"subsets": [{"addresses": [{"ip": "10.0.0.9"}]}]});
-        let servers: Endpoints = serde_json::from_value(servers).unwrap();
-        let nodes = [&nodes[..], &[node("d", "10.0.0.9")]].concat();
-        for (name, host, wanted) in [
-            ("a", "a", true),
-            ("a", "10.0.0.1", true),
-            ("a", "b", false),
-            ("a", "10.0.0.2", false),
-            ("b", "10.0.0.2", false),
-            ("d", "10.0.0.9", false),
-            ("new", "10.0.0.5", false),
-        ] {
-            assert_eq!(owns(name, host, &nodes, &servers), wanted, "{name} as {host}");
-        }
-        for name in ["kubernetes.default", "hook.system.svc", "127.0.0.1", "192.0.2.200"] {
-            assert!(!owns(name, name, &nodes, &servers), "a node that is called {name}");
-        }
-    }
 
     proptest::proptest! {
         #[test]
@@ -418,19 +418,6 @@ mod tests {
             let after = crate::controllers::merged(&*before, &change);
             assert!(permission(&after).is_none());
             assert_eq!(after.status.unwrap().conditions.unwrap().len(), others + 1);
-        }
-
-        #[test]
-        fn an_address_is_approved_only_for_its_one_holder(holds: [bool; 3]) {
-            let names = ["a", "b", "c"];
-            let node = |(name, holds): (&str, bool)| -> Node {
-                let address = json!({"type": "InternalIP", "address": format!("10.0.0.{}", u8::from(holds))});
-                serde_json::from_value(json!({"metadata": {"name": name}, "status": {"addresses": [address]}})).unwrap()
-            };
-            let nodes: Vec<Node> = names.into_iter().zip(holds).map(node).collect();
-            let alone = holds.iter().filter(|holds| **holds).count() == 1;
-            let approved = names.map(|name| owns(name, "10.0.0.1", &nodes, &Endpoints::default()));
-            assert_eq!(approved, holds.map(|holds| holds && alone));
         }
     }
 }

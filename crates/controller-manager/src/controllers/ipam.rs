@@ -41,6 +41,12 @@ pub fn publish(ranges: Vec<PodRange>) {
     let _ = RANGES.set(ranges);
 }
 
+/// Returns the cluster's pod CIDRs, one per IP family.
+pub(crate) fn cluster_cidrs() -> Vec<String> {
+    let ranges = RANGES.get().into_iter().flatten();
+    ranges.map(|range| format!("{}/{}", range.base, range.prefix)).collect()
+}
+
 impl PodRange {
     /// Each node gets a /24 of IPv4 or a /64 of IPv6, or a sixteenth of a smaller range.
     fn parse(cidr: &str) -> anyhow::Result<Self> {
