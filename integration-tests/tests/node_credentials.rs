@@ -8,15 +8,15 @@ use auth::node_component::{BOUND_CREDENTIALS_ANNOTATION, DNS_USER, PROXY_USER};
 use auth::pki::{Authority, LEAF_LIFE, Pair, Subject};
 use auth::request::CertificateRequest;
 use client::transport::{Delete, Kind, Scope};
-use client::{Client, Object, Patch};
+use client::{Client, Patch};
 use daemon::tls::ClientTls;
 use integration_tests::members::soon;
 use integration_tests::{Cluster, machine};
-use k8s_openapi::ByteString;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use k8s_openapi::api::core::v1::{ConfigMap, Node, Pod, Service, ServiceAccount};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::rbac::v1::{ClusterRole, Role};
+use k8s_openapi::{ByteString, Resource};
 use libtest_mimic::Trial;
 use serde_json::{Value, json};
 
@@ -95,7 +95,7 @@ impl Fixture {
             "addresses": addresses.collect::<Vec<_>>(),
             "conditions": [{"type": "Ready", "status": "True"}],
         });
-        create::<Node>(&node, json!({"metadata": {"name": name}, "status": status})).await??;
+        create::<Node>(&node, json!({"metadata": {"name": name}, "status": status})).await?;
         Ok(node)
     }
 
@@ -114,7 +114,7 @@ impl Fixture {
                 "env": [{"name": "PASSWORD", "value": SECRET}],
             }]},
         });
-        Ok(create::<Pod>(&self.admin, pod).await??)
+        Ok(create::<Pod>(&self.admin, pod).await?)
     }
 
     /// Returns the body of a REST GET.
@@ -136,11 +136,12 @@ fn node_subject(name: &str) -> Subject {
     Subject::client(&format!("system:node:{name}"), Some("system:nodes"))
 }
 
-async fn create<T: Object + serde::de::DeserializeOwned>(
-    client: &Client,
-    object: Value,
-) -> anyhow::Result<Result<(), client::Error>> {
-    Ok(client.create::<T>(&serde_json::from_value(object)?).await.map(drop))
+async fn create<T: Resource>(client: &Client, object: Value) -> Result<(), client::Error> {
+    let namespace = object["metadata"]["namespace"].as_str().unwrap_or_default();
+    client
+        .create_raw(&Kind::of::<T>(), namespace, "", "", object.to_string().into())
+        .await
+        .map(drop)
 }
 
 fn is_forbidden<T>(result: Result<T, client::Error>) -> bool {
@@ -273,7 +274,7 @@ async fn dns_cannot_redirect_services(fixture: Fixture) -> anyhow::Result<()> {
     for name in ["kube-dns", "webhook"] {
         let metadata = json!({"namespace": "kube-system", "name": name});
         create::<Service>(&fixture.admin, json!({"metadata": metadata, "spec": {"ports": ports}}))
-            .await??;
+            .await?;
     }
 
     for name in ["kube-dns", "webhook"] {
@@ -364,7 +365,7 @@ async fn node_cannot_choose_its_pod_cidr(fixture: Fixture) -> anyhow::Result<()>
 
     for spec in [json!({"podCIDR": "0.0.0.0/1"}), json!({"podCIDRs": ["10.244.0.0/17"]})] {
         let object = json!({"metadata": {"name": "n1"}, "spec": spec});
-        ensure!(is_forbidden(create::<Node>(&node, object).await?), "{spec} was accepted");
+        ensure!(is_forbidden(create::<Node>(&node, object).await), "{spec} was accepted");
     }
 
     fixture.register("n1", &[]).await?;
