@@ -13,7 +13,7 @@ use daemon::tls::ClientTls;
 use integration_tests::members::soon;
 use integration_tests::{Cluster, machine};
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
-use k8s_openapi::api::core::v1::{ConfigMap, Node, Pod, Service, ServiceAccount};
+use k8s_openapi::api::core::v1::{ConfigMap, Endpoints, Node, Pod, Service, ServiceAccount};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::rbac::v1::{ClusterRole, Role};
 use k8s_openapi::{ByteString, Resource};
@@ -185,6 +185,10 @@ async fn serving_certificate_is_denied_for_reserved_hosts(fixture: Fixture) -> a
         let subject = node_subject(name).serving(hosts.iter().copied());
         anyhow::Ok(request_certificate(node, SERVING_SIGNER, &subject, None).await?.is_some())
     };
+
+    // An API server on loopback publishes no Endpoints, unlike one that workers can reach.
+    let endpoints = json!({"metadata": {"namespace": "default", "name": "kubernetes"}});
+    create::<Endpoints>(&fixture.admin, endpoints).await?;
 
     let honest = fixture.register("honest", &["198.51.100.1"]).await?;
     ensure!(is_issued(&honest, "honest", &["honest", "198.51.100.1"]).await?);

@@ -15,6 +15,7 @@ use daemon::tls::{ClientTls, ServerTls};
 use daemon::{Channel, Context};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
+use k8s_openapi::api::core::v1::Node;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -34,6 +35,9 @@ const RETRY_PERIOD: Duration = Duration::from_secs(60);
 /// How long `join --detach` waits for the serving certificate once the node is ready.
 const SERVING_TIMEOUT: Duration = Duration::from_secs(5);
 const SERVING_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How long the proxy and DNS wait for the node agent to register the Node.
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(10);
+const REGISTRATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const SERVING_FAILED: &str = "failed to obtain a serving certificate";
 
 /// The cluster as a member knows it.
@@ -142,6 +146,20 @@ impl Member {
 
     fn pair(&self, file: &str) -> anyhow::Result<Pair> {
         read_pair(&self.pki, file)?.with_context(|| format!("{file}: there is no certificate"))
+    }
+
+    /// Waits a short while for the Node to exist. Any other error is left to the caller's retries.
+    pub(crate) async fn wait_for_registration(&self) {
+        let Ok(client) = self.client() else { return };
+        let registered = async {
+            while client.get::<Node>("", &self.place.node).await.is_err_and(|e| e.is_not_found()) {
+                tokio::time::sleep(REGISTRATION_POLL_INTERVAL).await;
+            }
+        };
+
+        if tokio::time::timeout(REGISTRATION_TIMEOUT, registered).await.is_err() {
+            tracing::info!(node = self.place.node, "the Node is not registered yet");
+        }
     }
 
     /// Checks that the node's client certificate can still authenticate it.

@@ -69,6 +69,13 @@ impl Hub {
         }
     }
 
+    /// A worker's proxy and DNS certificates work only after its Node is registered.
+    async fn wait_for_registration(&self, ctx: &Context) {
+        if let Self::Outside(member) = self {
+            ctx.shutdown.run_until_cancelled(member.wait_for_registration()).await;
+        }
+    }
+
     fn node_channel(&self, name: &str) -> anyhow::Result<Channel> {
         match self {
             Self::Inside(inside) => {
@@ -194,7 +201,11 @@ pub(crate) async fn start(
     let way = hub.clone();
     supervise("proxy", board, ctx, move |inner| {
         let (config, channel) = (config.clone(), way.channel(PROXY));
-        async move { proxy::start(&config, channel?, inner).await }
+        let way = way.clone();
+        async move {
+            way.wait_for_registration(&inner).await;
+            proxy::start(&config, channel?, inner).await
+        }
     });
     let config = dns::Config {
         listen: SocketAddr::new(dns_address, DNS_PORT).to_string(),
@@ -203,7 +214,11 @@ pub(crate) async fn start(
     let way = hub.clone();
     supervise("DNS", board, ctx, move |inner| {
         let (config, channel) = (config.clone(), way.channel(DNS));
-        async move { dns::start(&config, channel?, inner).await }
+        let way = way.clone();
+        async move {
+            way.wait_for_registration(&inner).await;
+            dns::start(&config, channel?, inner).await
+        }
     });
     let config = node_agent::Config {
         node_name: node.name.clone(),

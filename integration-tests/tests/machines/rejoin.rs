@@ -44,7 +44,6 @@ pub(super) async fn worker() -> anyhow::Result<()> {
     faults::renewed(&pki.join("node.crt")).await?;
     faults::renewed(&pki.join("node-serving.crt")).await?;
 
-    worker.kill()?;
     worker.ironclad(&["down", "--purge"])?;
     expect_error(worker.ironclad(&join), "kubectl delete node kubernetes")?;
     admin.delete::<Node>("", "kubernetes", Delete::default()).await?;
