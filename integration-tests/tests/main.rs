@@ -22,6 +22,7 @@ mod large_objects;
 mod machines;
 mod membership;
 mod modes;
+mod node_credentials;
 mod order;
 mod pods;
 mod policies;
@@ -77,6 +78,7 @@ fn main() -> ExitCode {
         machines::trials(),
         membership::trials(),
         modes::trials(),
+        node_credentials::trials(),
         order::trials(),
         pods::trials(),
         policies::trials(),

@@ -41,6 +41,7 @@ mod overview;
 mod ownership;
 mod process;
 mod purge;
+mod rejoin;
 mod rollout;
 mod servers;
 mod simulate;
