@@ -88,6 +88,10 @@ fn lost_store_never_bootstraps() -> anyhow::Result<()> {
     third.join_control_plane(&first)?;
 
     first.ironclad(&["down"])?;
+    fs::remove_dir_all(first.dir.path().join("store/log"))?;
+    let accept_loss = first.ironclad(&["up", "--detach", "--accept-data-loss"]);
+    expect_error(accept_loss, "one of several control-plane hosts")?;
+
     fs::remove_dir_all(first.dir.path().join("store"))?;
     expect_error(first.ironclad(&["up", "--detach"]), "already belongs to a cluster")?;
 

@@ -17,6 +17,7 @@ use serde_json::json;
 
 use crate::address;
 use crate::board::Board;
+use crate::identity::{self, EmptyStore};
 use crate::kubeconfig;
 use crate::layout::Layout;
 use crate::members;
@@ -54,9 +55,17 @@ pub(crate) async fn run(
     pki.pair("apiserver", &Subject::client("kube-apiserver", None).serving(hosts), true)?;
     let config = api_config(args, layout, &own);
     let listener = daemon::serve::bind(&config.listen, true).await?;
+
+    let empty_store = if args.accept_data_loss {
+        identity::check_data_loss_is_acceptable(layout)?;
+        EmptyStore::Accept
+    } else {
+        EmptyStore::Reject
+    };
+
     board.starting("store");
     let store = store(args, open, initial, layout, &ctx).await?;
-    crate::identity::verify(layout, store.clone(), &ctx).await?;
+    identity::verify(layout, store.clone(), empty_store, &ctx).await?;
     board.running("store");
     board.starting("API server");
     let agents = LocalAgents::default();

@@ -95,6 +95,29 @@ fn missing_key(layout: &Layout, missing: &Path) -> PermanentError {
     ))
 }
 
+/// Rejects `--accept-data-loss` on one of several control-plane hosts.
+///
+/// The store checks this too, but the lost data may include the addition of the other members.
+pub(crate) fn check_data_loss_is_acceptable(layout: &Layout) -> anyhow::Result<()> {
+    if crate::leave::recorded_members(layout).len() > 1 {
+        bail!(PermanentError(
+            "--accept-data-loss cannot be used on one of several control-plane hosts, because this \
+             host could become a second cluster. Run 'ironclad down --purge' and join again; the \
+             other hosts still have the data."
+                .to_owned()
+        ));
+    }
+    Ok(())
+}
+
+/// What [`verify`] does if the store has no objects although the cluster has run before.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum EmptyStore {
+    Reject,
+    /// The operator passed `--accept-data-loss`.
+    Accept,
+}
+
 /// Compares the ID in the store with the one beside the PKI, and records it where it is absent.
 ///
 /// This is also how a cluster from a release without IDs acquires one. Waits until the store
@@ -102,7 +125,12 @@ fn missing_key(layout: &Layout, missing: &Path) -> PermanentError {
 ///
 /// # Errors
 /// Returns a [`PermanentError`] if the store is empty or belongs to another cluster.
-pub(crate) async fn verify(layout: &Layout, store: Channel, ctx: &Context) -> anyhow::Result<()> {
+pub(crate) async fn verify(
+    layout: &Layout,
+    store: Channel,
+    empty_store: EmptyStore,
+    ctx: &Context,
+) -> anyhow::Result<()> {
     let path = layout.cluster_id();
     let local_id = match std::fs::read_to_string(&path) {
         Ok(text) => Some(text.trim().to_owned()).filter(|id| !id.is_empty()),
@@ -116,6 +144,7 @@ pub(crate) async fn verify(layout: &Layout, store: Channel, ctx: &Context) -> an
     if stored_id.is_none() {
         // Objects without an ID come from a backup that was taken before the cluster had one.
         if let Some(id) = &local_id
+            && empty_store == EmptyStore::Reject
             && get(&mut store, KUBE_SYSTEM_KEY, ctx).await?.is_none()
         {
             bail!(PermanentError(format!(

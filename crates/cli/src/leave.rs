@@ -130,7 +130,7 @@ fn address(member: &Member) -> &str {
 }
 
 /// Returns the addresses of the members that this host knew when it last ran.
-fn recorded_members(layout: &Layout) -> BTreeSet<String> {
+pub(crate) fn recorded_members(layout: &Layout) -> BTreeSet<String> {
     if let Ok(addresses) = std::fs::read_to_string(layout.store_members()) {
         return addresses.lines().map(str::to_owned).collect();
     }

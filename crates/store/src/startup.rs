@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
-use daemon::{Disk as _, SystemDisk};
+use daemon::{Disk as _, PermanentError, SystemDisk};
 
 use crate::config::Config;
 use crate::engine::Identity;
@@ -63,7 +63,7 @@ pub(crate) fn load(config: &Config, start: &join::Start) -> anyhow::Result<Found
             recover_salvaged(config, &dir, start, &mut state)
                 .with_context(|| format!("{loss}, and the loss cannot be accepted"))
         }
-        Err(loss) => Err(anyhow::anyhow!("{loss}. {DATA_LOSS_ADVICE}")),
+        Err(loss) => Err(PermanentError(format!("{loss}. {DATA_LOSS_ADVICE}")).into()),
     };
 
     // The state may be the only copy of the lost writes. Keep it usable for the next attempt.

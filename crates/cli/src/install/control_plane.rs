@@ -68,7 +68,8 @@ pub(super) async fn admit(layout: &Layout, own: IpAddr) -> anyhow::Result<()> {
         tokio::time::timeout(STORE_TIMEOUT, members::settle(store.clone(), own, ctx.clone())).await;
     settled.with_context(|| format!("the store does not answer at {own}"))?;
 
-    let verified = tokio::time::timeout(STORE_TIMEOUT, identity::verify(layout, store, &ctx)).await;
+    let verified = identity::verify(layout, store, identity::EmptyStore::Reject, &ctx);
+    let verified = tokio::time::timeout(STORE_TIMEOUT, verified).await;
     verified.context("cannot read the cluster ID from the store")?
 }
 
