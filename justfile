@@ -101,22 +101,6 @@ boot-systemd: released
     bash -c 'source deploy/packages.sh && install_missing debootstrap "${TEST_PACKAGES[@]}" && fetch_vm_kernel && fetch_vm_debian'
     {{night}} boot
 
-# `ironclad`, the store, the API server and the Ingress controller, built for the work they do most, in target/tuned (35 minutes)
-tune:
-    deploy/tune.sh
-
-# the benchmarks of the API server and of the Ingress controller, with what `just tune` has built; KUBERNETES_BIN as below
-bench-tuned seconds="3":
-    crates/apiserver/examples/bench.sh "{{target}}/tuned" {{seconds}}
-    crates/ingress/examples/bench.sh "{{target}}/tuned"
-
-# find out anew which code the linker puts aside, when idle memory has grown (root)
-cold-code:
-    bash -c 'source deploy/packages.sh && install_missing valgrind "${NODE_PACKAGES[@]}"'
-    CARGO_PROFILE_RELEASE_STRIP=none cargo build --release --workspace --bin ironclad --bin ironclad-node-agent
-    {{images}}
-    deploy/cold-code.sh "{{target}}/release" "{{target}}/$(uname -m)-unknown-linux-gnu/release"
-
 # write the reference pages and the cases that tests compare with the code
 bless:
     BLESS=1 cargo test --workspace --test docs
@@ -155,10 +139,10 @@ bench-apiserver seconds="5" objects="10000":
     cargo build --release {{control_plane}} --example load_api
     crates/apiserver/examples/bench.sh "{{target}}/release" {{seconds}} {{objects}}
 
-# `ironclad up` and a whole control plane of Kubernetes, which is in KUBERNETES_BIN, in turns; `just bench-planes tuned` after `just tune`
-bench-planes build="release":
-    [ {{build}} = tuned ] || cargo build --release --bin ironclad --bin ironclad-pki --example load_api
-    crates/apiserver/examples/planes.sh "{{target}}/{{build}}"
+# `ironclad up` and a whole control plane of Kubernetes, which is in KUBERNETES_BIN, in turns
+bench-planes:
+    cargo build --release --bin ironclad --bin ironclad-pki --example load_api
+    crates/apiserver/examples/planes.sh "{{target}}/release"
 
 # our API server's answers beside Kubernetes', for every field of the kinds named (all: half an hour); KUBERNETES_BIN is where kube-apiserver and etcd are
 compare *kinds:

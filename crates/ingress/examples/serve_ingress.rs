@@ -4,7 +4,6 @@
 
 use serde_json::json;
 use testkit::fake_api::FakeApi;
-use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 /// The daemon's.
@@ -49,10 +48,5 @@ async fn serve() {
         ..ingress::Config::default()
     };
     let ctx = daemon::Context::new(CancellationToken::new());
-    // A program that counts its branches (`deploy/tune.sh`) writes them down only when it ends by itself.
-    let mut stop = signal(SignalKind::terminate()).unwrap();
-    tokio::select! {
-        ended = ingress::start(&config, api.channel(), ctx) => ended.unwrap(),
-        _ = stop.recv() => {}
-    }
+    ingress::start(&config, api.channel(), ctx).await.unwrap();
 }
