@@ -156,15 +156,6 @@ impl Value {
         self
     }
 
-    /// Turns an object into text that has its tree at hand: copies of it share both.
-    pub fn close(&mut self) {
-        if matches!(self, Self::Object(_)) {
-            let text = String::from_utf8(self.to_bytes()).unwrap_or_default().into();
-            let tree = OnceLock::from(std::mem::take(self));
-            *self = Self::Unread(Arc::new(Unread { text, tree }));
-        }
-    }
-
     /// Whether this is `null`.
     pub fn is_null(&self) -> bool {
         matches!(self, Self::Null)
@@ -359,9 +350,10 @@ impl Value {
         self.make_object().insert(key, value);
     }
 
-    /// Sets member `key`, a plain name, of an object that may be text, and stays so. Who reads the text takes the new member for
-    /// as sound as the rest: this is for values that were checked.
-    pub fn set_checked(&mut self, key: &str, value: impl Into<Value>) {
+    /// Like [`Value::set`], but splices the member into raw JSON without parsing the object.
+    ///
+    /// `key` must not need escaping.
+    pub fn set_without_parsing(&mut self, key: &str, value: impl Into<Value>) {
         let value = value.into();
         let text = match self {
             Self::Unread(text) => text.with(key, &value),
@@ -695,7 +687,7 @@ mod tests {
             let mut tree = Value::object();
             names.iter().for_each(|(name, value)| tree.set(name, value.as_str()));
             let mut text = Value::unread(tree.to_string());
-            text.set_checked(&key, 7_i64);
+            text.set_without_parsing(&key, 7_i64);
             tree.set(&key, 7_i64);
             proptest::prop_assert_eq!(text.to_string(), tree.to_string());
             proptest::prop_assert!(text.as_unread().is_some() || names.keys().any(|n| n.contains('"')));

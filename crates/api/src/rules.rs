@@ -395,11 +395,7 @@ mod tests {
             object.set("kind", row.kind.as_ref());
             crate::defaults::finish(&mut object, row);
             let bytes = object.to_bytes();
-            let mut stored = crate::codec::json::parse_stored(&bytes).unwrap();
-            if row.kind == "Pod" {
-                // Its spec is taken for sound as long as it is text.
-                stored.get_mut("spec").unwrap().open();
-            }
+            let stored = crate::codec::json::parse_stored(&bytes).unwrap();
             let tree = crate::codec::json::parse(&bytes).unwrap();
             for (as_text, as_tree) in passage(row, &stored).iter().zip(passage(row, &tree)) {
                 assert_eq!(*as_text, as_tree, "{}", row.kind);

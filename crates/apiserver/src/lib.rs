@@ -140,8 +140,6 @@ async fn connect(
         leases: registry::commit::Leases::default(),
         claim_turns: registry::create::Turns::default(),
         object_turns: registry::create::Turns::default(),
-        specs: registry::specs::Specs::default(),
-        templates: registry::templates::Templates::default(),
         metrics: metrics::Metrics::new(&ctx.metrics),
         bodies: http::Bodies::default(),
         chunks: http::Chunks::default(),

@@ -33,9 +33,7 @@ pub(crate) mod documents;
 mod evict;
 pub(crate) mod forms;
 pub(crate) mod list;
-pub(crate) mod specs;
 pub(crate) mod subresource;
-pub(crate) mod templates;
 pub(crate) mod update;
 pub(crate) mod usage;
 pub(crate) mod watch;
@@ -58,8 +56,6 @@ pub(crate) struct Api {
     /// Apart, since who has the turn for an object may need one for a claim too.
     pub(crate) claim_turns: create::Turns,
     pub(crate) object_turns: create::Turns,
-    pub(crate) specs: specs::Specs,
-    pub(crate) templates: templates::Templates,
     pub(crate) metrics: crate::metrics::Metrics,
     pub(crate) bodies: crate::http::Bodies,
     pub(crate) chunks: crate::http::Chunks,

@@ -62,9 +62,13 @@ impl<'t> Conformer<'t> {
                 *v = zero(item);
             }
         };
-        if value.as_unread().is_some() && !custom {
-            return Ok(()); // as it was stored
+
+        // These shapes accept any object, so there is no need to parse one that is still raw JSON.
+        // All others must be checked: a JSON patch can copy raw JSON from anywhere in the object.
+        if value.as_unread().is_some() && matches!(shape, Shape::RawObject | Shape::Json) {
+            return Ok(());
         }
+
         match (shape, value.open()) {
             (Shape::Object(ty), v @ Value::Object(_)) => self.object(v, ty)?,
             (Shape::List(item), Value::Array(list)) => {
@@ -88,5 +92,21 @@ impl<'t> Conformer<'t> {
             (_, v) => *v = leaf(std::mem::take(v), shape, custom, &self.path)?,
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::catalog::Catalog;
+
+    #[test]
+    fn raw_json_is_checked_against_the_schema() {
+        let catalog = Catalog::builtin();
+        let pods = catalog.find("", "v1", "pods").unwrap();
+        let mut pod = Value::object();
+        pod.set("spec", Value::unread(r#"{"containers":7}"#));
+
+        assert!(conform(pod, &pods.schema).is_err());
     }
 }

@@ -53,11 +53,7 @@ pub fn pod(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
         return;
     }
     let s = &new["spec"];
-    // A new pod's is text if the server let the same one in before; in a change, a patch may have copied any text there.
-    if s.as_unread().is_none() {
-        checked_spec(format_args!("spec"), s, Of::Pod(meta::name(new)), errs);
-    }
-    beside(new, errs);
+    whole(new, errs);
     if !s["ephemeralContainers"].is_empty() {
         errs.forbidden("spec.ephemeralContainers", "cannot be set on create");
     }

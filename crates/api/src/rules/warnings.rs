@@ -10,12 +10,7 @@ use crate::quantity::Quantity;
 /// Pod. Those that change one are mostly no people.
 pub fn pod(new: &Value, old: Option<&Value>, out: &mut Vec<String>) {
     host_name("the Pod's hostname", new, old, out);
-    // A spec that is text was let in before without a word.
-    let of_old_times =
-        |(key, _): (&str, _)| key.contains(".alpha.kubernetes.io/") || key.contains(".apparmor.");
-    let may_warn = new["spec"].as_unread().is_none()
-        || new["metadata"]["annotations"].members().any(of_old_times);
-    if old.is_none() && may_warn {
+    if old.is_none() {
         pod_like(format_args!(""), new, out);
     }
 }

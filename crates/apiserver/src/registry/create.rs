@@ -7,7 +7,6 @@ use api::patch::apply::Writer;
 use api::strategy::{self, Birth};
 
 use super::commit::{Claims, Committed};
-use super::templates::Template;
 use super::{Api, decode};
 use crate::admission::{self, quota};
 use crate::hooks;
@@ -48,16 +47,12 @@ impl Api {
         if resource.namespaced && request.namespace.is_empty() {
             return Err(ApiError::MethodNotAllowed);
         }
-        let (mut object, track) = match self.templates.read(resource, body) {
-            Some((object, template)) => (object, Track::Template(options, template)),
-            None => {
-                let object = decode::object(body, resource, options.validation, &request.warnings);
-                (object?, Track::Update(options))
-            }
-        };
+
+        let mut object = decode::object(body, resource, options.validation, &request.warnings)?;
         let namespace = if resource.namespaced { request.namespace.as_str() } else { "" };
         decode::place(&mut object, namespace, &request.name)?;
-        let entry = self.insert(request, object, &track, options.dry_run).await?;
+
+        let entry = self.insert(request, object, &Track::Update(options), options.dry_run).await?;
         Ok(Outcome::object(self.serve(resource, &entry).await?, true))
     }
 
@@ -165,7 +160,6 @@ impl Api {
         let mut review =
             admission::Review { api: self, request, resource, object: &mut object, old: None };
         admission::mutate(&mut review).await?;
-        self.specs.recall(resource, review.object);
         let uid = uuid::Builder::from_random_bytes(rand::random()).as_uuid().to_string();
         let namespace = if resource.namespaced { request.namespace.as_str() } else { "" };
         let birth = Birth { uid: &uid, now, namespace, random: rand::random() };
@@ -180,11 +174,7 @@ impl Api {
             };
             return Err(ApiError::invalid(&resource.storage_group, &resource.kind, name, errors));
         }
-        let warnings = api::rules::warnings(resource, review.object, None);
-        if warnings.is_empty() {
-            self.specs.remember(resource, review.object);
-        }
-        request.warnings.add(warnings);
+        request.warnings.add(api::rules::warnings(resource, review.object, None));
         Ok(object)
     }
 }
@@ -194,8 +184,6 @@ impl Api {
 pub(crate) enum Track<'a> {
     /// As an update by this manager.
     Update(&'a WriteOptions),
-    /// The same for a new pod, which gets the spec of this template then.
-    Template(&'a WriteOptions, std::sync::Arc<Template>),
     /// As an apply, which has recorded itself.
     Apply,
     /// As an update through `scale`, which is one of the object itself.
@@ -214,18 +202,13 @@ impl Track<'_> {
         now: jiff::Timestamp,
     ) {
         let through = match self {
-            Self::Update(options) | Self::Template(options, _) => {
-                Some((options, request.subresource.as_str()))
-            }
+            Self::Update(options) => Some((options, request.subresource.as_str())),
             Self::Scale(options) => Some((options, "scale")),
             Self::Apply | Self::None => None,
         };
         if let Some((options, subresource)) = through {
             let writer = Writer { manager: &options.manager, subresource, now };
             api::patch::apply::track_update(old, new, &request.resource, writer);
-        }
-        if let Self::Template(_, template) = self {
-            template.fill(new);
         }
     }
 }

@@ -145,7 +145,7 @@ impl Api {
                 return Err(conflict(format!("pod {name} has non-empty .spec.schedulingGates")));
             }
             let mut object = old.clone();
-            object.make_object().entry("spec").set_checked("nodeName", node);
+            object.make_object().entry("spec").set_without_parsing("nodeName", node);
             for list in ["annotations", "labels"] {
                 for (key, value) in given[list].members() {
                     object.set_at(&["metadata", list, key], value.clone());
