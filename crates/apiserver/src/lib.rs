@@ -165,7 +165,7 @@ async fn connect(
 /// The gRPC services.
 async fn routes(api: &Arc<Api>, ctx: &Context) -> tonic::service::Routes {
     let service = grpc::Service { api: api.clone(), ctx: ctx.clone() };
-    let reflection = daemon::Reflection::new(
+    let reflection = daemon::reflection_service(
         wire::DESCRIPTORS,
         &[
             "ironclad.api.v1.Images",

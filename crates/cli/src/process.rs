@@ -53,7 +53,6 @@ where
     let held = std::fs::File::open(layout.pid()).and_then(|file| file.lock().map(|()| file));
     let _held = held.with_context(|| format!("lock {}", layout.pid().display()))?;
     let runtime = daemon::runtime()?;
-    daemon::aside::start()?;
     let ended = runtime.block_on(async {
         let ctx = Context::new(CancellationToken::new());
         ctx.health.starting();

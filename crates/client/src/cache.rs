@@ -266,11 +266,9 @@ impl CacheBuilder {
 
     /// Starts the watches as parts of the daemon. A listener registered afterwards may miss the
     /// first events: look at what is there once it is registered, as [`crate::controller`] does.
-    /// Watches and listeners run [aside](daemon::aside) where a process has threads for that.
     #[must_use]
     pub fn start(self, ctx: &Context) -> Cache {
         let (client, cache) = (self.client.clone(), self.fixed());
-        let _aside = daemon::aside::enter();
         for slot in cache.slots.values() {
             slot.clone().start(client.clone(), cache.shared.clone(), ctx);
         }

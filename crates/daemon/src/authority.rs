@@ -1,4 +1,4 @@
-//! Makes calls acceptable whose `:authority` is not one.
+//! Repairs malformed `:authority` headers, on the store's client port only.
 //!
 //! Some of etcd's Go clients name a whole endpoint there: `http://host:port` (3.4, for calls to one
 //! member) or `#initially=[…]` (3.5.0, for all). Go's servers do not look at it; ours resets such

@@ -9,8 +9,6 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{OFlags, fcntl_setfl};
-
 use crate::private_files;
 
 /// Where files are kept.
@@ -109,9 +107,6 @@ pub trait DiskFile: Read + Write + Debug + Send {
     /// # Errors
     /// When the disk refuses; nothing is known about what was written since the last sync then.
     fn sync(&self) -> io::Result<()>;
-
-    /// Has writes pass the page cache by, where the file system can, and as long as they are whole blocks in the file and in memory.
-    fn write_directly(&self) {}
 }
 
 /// The host's file system. Files are created with mode 0600 and directories with mode 0700.
@@ -178,21 +173,10 @@ impl Disk for SystemDisk {
 
 impl DiskFile for File {
     fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
-        match self.write_all_at(bytes, at) {
-            // Not what this disk takes for whole blocks.
-            Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
-                fcntl_setfl(self, OFlags::empty())?;
-                self.write_all_at(bytes, at)
-            }
-            written => written,
-        }
+        self.write_all_at(bytes, at)
     }
 
     fn sync(&self) -> io::Result<()> {
         self.sync_data()
-    }
-
-    fn write_directly(&self) {
-        let _unable = fcntl_setfl(self, OFlags::DIRECT);
     }
 }

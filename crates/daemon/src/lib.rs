@@ -6,7 +6,6 @@
 //! metrics go ([`Metrics`]). [`disk`] is what survives a power cut. [`channel`] and [`serve`] are the two ends of every connection, over
 //! TLS ([`tls`]) or in memory.
 
-pub mod aside;
 mod authority;
 pub mod call;
 pub mod channel;
@@ -36,6 +35,6 @@ pub use context::{Context, Running};
 pub use disk::{Disk, DiskFile, SystemDisk};
 pub use metrics::Metrics;
 pub use permanent::{PermanentError, exit_code};
-pub use reflection::Reflection;
+pub use reflection::reflection_service;
 pub use start::{runtime, signalled, start};
 pub use tasks::Tasks;

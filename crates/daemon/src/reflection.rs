@@ -1,53 +1,28 @@
-//! gRPC reflection that takes no memory until somebody asks: its tables are a megabyte, and few ever do.
+//! The gRPC reflection service, which lets tools such as `grpcurl` discover a daemon's API.
 
-use std::convert::Infallible;
-use std::sync::{Arc, OnceLock};
-use std::task::{Context, Poll};
+use tonic_reflection::server::Builder;
+use tonic_reflection::server::v1::{ServerReflection, ServerReflectionServer};
 
-use tonic::body::Body;
-use tonic::server::NamedService;
-use tonic::service::Routes;
-use tower::Service;
+const HEALTH_SERVICE: &str = "grpc.health.v1.Health";
+const REFLECTION_SERVICE: &str = "grpc.reflection.v1.ServerReflection";
 
-/// The service `grpc.reflection.v1.ServerReflection`.
-#[derive(Debug, Clone)]
-pub struct Reflection {
+/// Returns a `grpc.reflection.v1.ServerReflection` service that lists `services`, the health service
+/// and itself.
+///
+/// # Panics
+/// Panics if `descriptors` is not an encoded `FileDescriptorSet`. Pass the one from the build script.
+#[must_use]
+pub fn reflection_service(
     descriptors: &'static [u8],
-    served: &'static [&'static str],
-    read: Arc<OnceLock<Routes>>,
-}
+    services: &[&str],
+) -> ServerReflectionServer<impl ServerReflection + use<>> {
+    let mut builder = Builder::configure()
+        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+        .register_encoded_file_descriptor_set(descriptors);
 
-impl Reflection {
-    /// Describes what is in a `FileDescriptorSet` that the build has encoded, and lists the services that are `served`.
-    #[must_use]
-    pub fn new(descriptors: &'static [u8], served: &'static [&'static str]) -> Self {
-        Self { descriptors, served, read: Arc::default() }
-    }
-}
-
-impl NamedService for Reflection {
-    const NAME: &'static str = "grpc.reflection.v1.ServerReflection";
-}
-
-impl Service<http::Request<Body>> for Reflection {
-    type Response = http::Response<Body>;
-    type Error = Infallible;
-    type Future = <Routes as Service<http::Request<Body>>>::Future;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
+    for name in services.iter().chain(&[HEALTH_SERVICE, REFLECTION_SERVICE]) {
+        builder = builder.with_service_name(*name);
     }
 
-    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        let routes = self.read.get_or_init(|| {
-            let builder = tonic_reflection::server::Builder::configure();
-            let names = self.served.iter().chain(&["grpc.health.v1.Health", Self::NAME]);
-            let builder = names
-                .fold(builder, |builder, name| builder.with_service_name(*name))
-                .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET);
-            let service = builder.register_encoded_file_descriptor_set(self.descriptors).build_v1();
-            Routes::new(service.expect("the build has written the descriptors"))
-        });
-        routes.clone().call(request)
-    }
+    builder.build_v1().expect("the build script wrote valid descriptors")
 }

@@ -75,6 +75,34 @@ where
     S: Clone + Send + Sync + 'static,
     B: Body<Data: Send, Error: Into<BoxError>> + Send + 'static,
 {
+    serve_with(listener, tls, service, InvalidAuthority::Reject, ctx).await
+}
+
+/// What a listener does with an HTTP/2 request whose `:authority` header is malformed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum InvalidAuthority {
+    /// Reset the stream, as RFC 9113 requires.
+    Reject,
+    /// Replace the illegal characters. Some etcd clients send a whole URL in this header.
+    Repair,
+}
+
+/// Like [`serve`], with a choice of how to treat malformed `:authority` headers.
+///
+/// # Errors
+/// Fails only if the listener itself breaks.
+pub async fn serve_with<S, B>(
+    listener: TcpListener,
+    tls: Option<Arc<ServerConfig>>,
+    service: S,
+    invalid_authority: InvalidAuthority,
+    ctx: Context,
+) -> anyhow::Result<()>
+where
+    S: Service<Request<Incoming>, Response = Response<B>, Error = Infallible, Future: Send>,
+    S: Clone + Send + Sync + 'static,
+    B: Body<Data: Send, Error: Into<BoxError>> + Send + 'static,
+{
     accept(listener, &ctx, |stream, address| {
         let service = service.clone();
         let make = move |peer: Peer| {
@@ -83,7 +111,7 @@ where
                 request
             }))
         };
-        serve_one(stream, address, tls.clone(), make, &ctx);
+        serve_one(stream, address, tls.clone(), invalid_authority, make, &ctx);
     })
     .await;
     Ok(())
@@ -115,6 +143,7 @@ pub fn serve_one<S, B>(
     stream: TcpStream,
     peer: SocketAddr,
     tls: Option<Arc<ServerConfig>>,
+    invalid_authority: InvalidAuthority,
     make: impl FnOnce(Peer) -> S + Send + 'static,
     ctx: &Context,
 ) where
@@ -138,6 +167,10 @@ pub fn serve_one<S, B>(
                     Some((stream, proved)) => (Box::new(stream), proved),
                     None => return Ok(()),
                 },
+            };
+            let link = match invalid_authority {
+                InvalidAuthority::Reject => link,
+                InvalidAuthority::Repair => Box::new(Mended::new(link)),
             };
             http(link, make(proved), executor, shutdown).await
         };
@@ -205,8 +238,7 @@ where
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_send_buf_size(STREAM_SEND_BYTES_MAX)
         .keep_alive_interval(Some(Duration::from_secs(30)));
-    let served = builder
-        .serve_connection_with_upgrades(TokioIo::new(Gathered::new(Mended::new(io))), service);
+    let served = builder.serve_connection_with_upgrades(TokioIo::new(Gathered::new(io)), service);
     let mut served = std::pin::pin!(served);
     tokio::select! {
         biased;
@@ -247,7 +279,7 @@ mod tests {
         let service = tower::service_fn(answer);
         let (executor, turns) = together::together();
         let served = http(
-            Box::new(server),
+            Box::new(Mended::new(server)),
             TowerToHyperService::new(service),
             executor,
             ctx.shutdown.clone(),

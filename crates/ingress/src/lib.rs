@@ -202,7 +202,14 @@ fn visit(
         // Boxed, or the connection would hand all of it on by copying.
         Box::pin(async move { Ok(visit.answer(&mut head, body).await) })
     });
-    daemon::serve::serve_one(stream, peer, tls, |_| service, ctx);
+    daemon::serve::serve_one(
+        stream,
+        peer,
+        tls,
+        daemon::serve::InvalidAuthority::Reject,
+        |_| service,
+        ctx,
+    );
 }
 
 /// Writes into each Ingress where it is served, and takes that back from one whose class is no longer ours. `published` has the uids

@@ -120,7 +120,7 @@ async fn answer(
     let listener = daemon::serve::bind(address, true).await?;
     let (reporter, health) = tonic_health::server::health_reporter();
     reporter.set_serving::<NodeServer<NodeService>>().await;
-    let reflection = daemon::Reflection::new(
+    let reflection = daemon::reflection_service(
         wire::DESCRIPTORS,
         &["ironclad.api.v1.Images", "ironclad.api.v1.Node"],
     );

@@ -155,7 +155,7 @@ pub(crate) async fn routes(services: &Services) -> Routes {
         .add_service(maintenance)
         .add_service(AuthServer::with_interceptor(services.clone(), votes))
         .add_service(health_service)
-        .add_service(daemon::Reflection::new(
+        .add_service(daemon::reflection_service(
             wire::DESCRIPTORS,
             &[
                 "etcdserverpb.Auth",

@@ -38,6 +38,8 @@ pub mod tokens;
 pub mod tools;
 pub mod watch;
 
+use daemon::serve::InvalidAuthority;
+
 pub use config::Config;
 pub use data_dir::has_data;
 pub use open::{Store, open};
@@ -88,6 +90,8 @@ async fn listen(
     metrics::register(&ctx.metrics, store.engine());
     let (engine, metrics) = (store.engine().clone(), ctx.metrics.clone());
     let service = etcd::web::Front::new(store.routes(), engine, metrics);
-    ctx.tasks.part("client", daemon::serve::serve(listener, tls, service, ctx.clone()));
+    let serving =
+        daemon::serve::serve_with(listener, tls, service, InvalidAuthority::Repair, ctx.clone());
+    ctx.tasks.part("client", serving);
     Ok(())
 }

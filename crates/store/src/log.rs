@@ -4,7 +4,7 @@
 //! far the segment was durable when the record was written. After a crash this tells a torn tail,
 //! which was never acknowledged and is cut off, from a corrupt middle, which is refused. Space is
 //! filled with zeros ahead of the writes, so that a sync need not commit the file's new length.
-//! Only a start reads the log, so it is written past the page cache, in whole blocks, and entries are packed.
+//! Entries are compressed with LZ4. Writes cover whole blocks, so the kernel never has to read a block first.
 
 mod end;
 mod packing;
@@ -370,9 +370,9 @@ impl<D: Disk> Log<D> {
         let at = self.offset - self.begun.len();
         self.offset += self.buffer.len();
         let (used, end) = (self.offset - at, self.offset.next_multiple_of(BLOCK_BYTES));
-        let blocks = Blocks::of(&[&self.begun, &self.buffer], end.min(self.zeroed) - at);
-        let written = self.file.write_at(blocks.bytes(), at as u64);
-        blocks.bytes()[used - used % BLOCK_BYTES..used].clone_into(&mut self.begun);
+        let blocks = zero_padded(&[&self.begun, &self.buffer], end.min(self.zeroed) - at);
+        let written = self.file.write_at(&blocks, at as u64);
+        blocks[used - used % BLOCK_BYTES..used].clone_into(&mut self.begun);
         self.buffer.clear();
         self.buffer.shrink_to(4 << 20);
         written.map_err(io_error("write", &self.path))
@@ -383,8 +383,8 @@ impl<D: Disk> Log<D> {
         let needed = end + RECORD_BYTES;
         self.full = false;
         while needed + self.sizes.ahead_bytes > self.zeroed {
-            let zeros = Blocks::of(&[], self.sizes.ahead_bytes);
-            let written = self.file.write_at(zeros.bytes(), self.zeroed as u64);
+            let zeros = vec![0; self.sizes.ahead_bytes];
+            let written = self.file.write_at(&zeros, self.zeroed as u64);
             self.full = written.as_ref().is_err_and(is_full);
             if self.full && needed <= self.zeroed {
                 break;
@@ -420,29 +420,11 @@ impl<D: Disk> Log<D> {
     }
 }
 
-/// Bytes that begin where a block does in memory, as a disk wants them.
-struct Blocks {
-    room: Vec<u8>,
-    start: usize,
-}
-
-impl Blocks {
-    /// The `parts`, and zeros up to `bytes`.
-    fn of(parts: &[&[u8]], bytes: usize) -> Self {
-        // Zeros from the allocator: fresh memory that is only read takes no pages.
-        let mut room = vec![0; BLOCK_BYTES + bytes];
-        let start = room.as_ptr().addr().wrapping_neg() % BLOCK_BYTES;
-        room.truncate(start + bytes);
-        parts.iter().fold(start, |at, part| {
-            room[at..at + part.len()].copy_from_slice(part);
-            at + part.len()
-        });
-        Self { room, start }
-    }
-
-    fn bytes(&self) -> &[u8] {
-        &self.room[self.start..]
-    }
+/// Concatenates `parts` and appends zeros up to `length` bytes.
+fn zero_padded(parts: &[&[u8]], length: usize) -> Vec<u8> {
+    let mut bytes = parts.concat();
+    bytes.resize(length.max(bytes.len()), 0);
+    bytes
 }
 
 fn header(sequence: u32) -> Vec<u8> {
@@ -495,9 +477,8 @@ fn create<D: Disk>(
 ) -> Result<(D::File, PathBuf), LogError> {
     let path = dir.join(format!("{sequence:08x}.unfinished"));
     let file = disk.create(&path).map_err(io_error("create", &path))?;
-    file.write_directly();
-    let first = Blocks::of(&[&header(sequence)], sizes.ahead_bytes);
-    file.write_at(first.bytes(), 0).map_err(io_error("write", &path))?;
+    let first = zero_padded(&[&header(sequence)], sizes.ahead_bytes);
+    file.write_at(&first, 0).map_err(io_error("write", &path))?;
     file.sync().map_err(io_error("sync", &path))?;
     Ok((file, path))
 }

@@ -434,7 +434,6 @@ fn follow(
         }
         kinds.contains(kind)
     });
-    let _aside = daemon::aside::enter();
     for kind in kinds {
         followed.entry(kind).or_insert_with_key(|kind| {
             let ((told, reached), end) = (watch::channel(0), leading.child_token());

@@ -228,7 +228,6 @@ fn reopen<D: Disk>(disk: &D, tail: &Tail, torn_bytes: usize) -> Result<D::File, 
     file.sync().map_err(io_error("sync", path))?;
     path.parent().map_or(Ok(()), |dir| disk.sync_dir(dir)).map_err(io_error("sync", path))?;
 
-    file.write_directly();
     Ok(file)
 }
 

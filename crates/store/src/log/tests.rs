@@ -167,7 +167,7 @@ fn segments_that_nobody_needs_are_not_read() {
 }
 
 #[test]
-fn writes_that_are_no_whole_blocks_go_through_the_page_cache() {
+fn wal_works_when_preallocation_is_not_a_multiple_of_the_block_size() {
     let dir = tempfile::tempdir().unwrap();
     let odd = Sizes { segment_bytes: 1 << 20, ahead_bytes: 1001 };
     let (mut log, _) = Log::open(&SystemDisk, dir.path(), odd).unwrap();
