@@ -7,6 +7,7 @@
 pub mod apart;
 pub mod clients;
 pub mod etcd;
+pub mod imports;
 pub mod lab;
 pub mod load;
 pub mod machine;

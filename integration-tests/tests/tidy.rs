@@ -1,8 +1,11 @@
 //! Structural checks of the source tree: allowed crate dependencies, module headers and names.
 #![allow(clippy::unwrap_used)] // a test as a whole
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use integration_tests::apart::project;
-use integration_tests::source::{files, sources};
+use integration_tests::imports;
+use integration_tests::source::{Source, files, sources};
 
 /// Each crate, and the workspace crates that it may depend on.
 const CRATES: &[(&str, &[&str])] = &[
@@ -38,6 +41,41 @@ const CRATES: &[(&str, &[&str])] = &[
         ],
     ),
     ("testkit", &["api", "wire", "daemon", "client"]),
+];
+
+/// Import cycles between top-level modules that have not been broken up yet, by crate.
+///
+/// This list may only shrink. Do not add a module to it: move the shared item instead.
+const REMAINING_CYCLES: &[(&str, &str)] = &[
+    ("crates/api", "catalog cel columns crd defaults meta quota rules selector strategy"),
+    ("crates/api", "codec error object schema"),
+    (
+        "crates/apiserver",
+        "admission aggregate bootstrap custom hooks http layers metrics nodes presence \
+         registry request",
+    ),
+    (
+        "crates/cli",
+        "board cluster identity install join layout leave member members node ownership \
+         process purge rejoin servers status target token up",
+    ),
+    ("crates/client", "batch transport"),
+    ("crates/daemon", "context health serve"),
+    (
+        "crates/node-agent",
+        "attach claims config containerd devices drivers image_gc images log_links machine \
+         node pins plugins pod pressure probes probing pulls report reserve runtime serve \
+         shutdown start statics stats tasks termination volumes worker",
+    ),
+    ("crates/proxy", "config conntrack ipvs mode network nft relay routes"),
+    ("crates/proxy", "model service_limits"),
+    ("crates/scheduler", "answer bind"),
+    ("crates/scheduler", "ask attach devices filters near profile scores snapshot spread volumes"),
+    ("crates/scheduler", "place preempt"),
+    ("crates/store", "applied log members node replica snapshot"),
+    ("crates/store", "auth mvcc"),
+    ("crates/store", "engine etcd metrics peer"),
+    ("crates/store", "join salvage startup tools"),
 ];
 
 /// Foreign types, and the only files that may name them.
@@ -90,6 +128,33 @@ fn crates_depend_only_on_what_they_may() {
         }
     }
     refuse("crate edges that nobody decided on", &found);
+}
+
+#[test]
+fn top_level_modules_have_no_new_import_cycles() {
+    let sources = sources();
+    let mut crates: BTreeMap<&str, Vec<&Source>> = BTreeMap::new();
+    for source in sources.iter().filter(|source| source.is_product()) {
+        if source.path.contains("/src/") {
+            crates.entry(source.folder()).or_default().push(source);
+        }
+    }
+
+    let mut found = BTreeSet::new();
+    for (name, sources) in crates {
+        for cycle in imports::cycles(&sources) {
+            found.insert(format!("{name}: {}", Vec::from_iter(cycle).join(" ")));
+        }
+    }
+
+    let listed: BTreeSet<String> =
+        REMAINING_CYCLES.iter().map(|(name, modules)| format!("{name}: {modules}")).collect();
+    let new: Vec<&String> = found.difference(&listed).collect();
+    let outdated: Vec<&String> = listed.difference(&found).collect();
+    assert!(
+        new.is_empty() && outdated.is_empty(),
+        "import cycles that are not in REMAINING_CYCLES: {new:#?}\nentries to remove: {outdated:#?}"
+    );
 }
 
 #[test]
