@@ -199,9 +199,10 @@ fn open_to_others(root: &str) -> anyhow::Result<()> {
         let text = std::fs::read_to_string(format!("{etc}/{file}"))?;
         anyhow::Ok(text.replace("/etc/ironclad", &etc).replace("/var/lib/ironclad", &data))
     };
+    let scratch = tempfile::tempdir()?;
     let (environment, mut running) = (moved("environment")?, Vec::new());
     for daemon in ["store", "apiserver"] {
-        let settings = format!("{data}/{daemon}.toml");
+        let settings = format!("{}/{daemon}.toml", scratch.path().display());
         std::fs::write(&settings, moved(&format!("{daemon}.toml"))?)?;
         let mut command = bound(&program(&format!("ironclad-{daemon}"))?.display().to_string());
         command.envs(environment.lines().filter_map(|line| line.split_once('=')));

@@ -115,6 +115,17 @@ fn purge_preserves_quorum() -> anyhow::Result<()> {
     second.join_control_plane(&first)?;
     third.join_control_plane(&first)?;
 
+    // With the third member down, the second is needed, even before the leader has noticed.
+    third.ironclad(&["down"])?;
+    expect_error(second.ironclad(&["down", "--purge"]), "could lose their quorum")?;
+    first.expect_quorum()?;
+
+    // Without its certificates a member cannot leave. After a forced purge, joining replaces it.
+    fs::remove_dir_all(third.dir.path().join("pki"))?;
+    expect_error(third.ironclad(&["down", "--purge"]), "certificates in")?;
+    third.ironclad(&["down", "--purge", "--force"])?;
+    third.join_control_plane(&first)?;
+
     // A removed member exits instead of restarting forever.
     let pid = third.pid()?;
     first.ironclad(&["node", "remove", "n3"])?;

@@ -39,7 +39,7 @@ pub(crate) async fn run(
     board: &Board,
     ctx: Context,
 ) -> anyhow::Result<()> {
-    let pki = Cluster::open(&layout.pki(), ctx.clock.now().as_second())?;
+    let pki = identity::open_pki(&layout.pki(), &ctx)?;
     pki.components()?;
     let want_node = !args.no_node && !args.api_only;
     let mut own = address::own(&args.service_cidr);

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use auth::cluster::{Cluster, ClusterError};
 use bytes::Bytes;
 use daemon::{Backoff, Channel, Context, PermanentError};
 use wire::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -16,6 +17,7 @@ use wire::etcdserverpb::request_op::Request;
 use wire::etcdserverpb::{Compare, PutRequest, RangeRequest, RequestOp, TxnRequest};
 
 use crate::layout::Layout;
+use crate::ownership::Marker;
 
 /// The store key that holds the cluster ID. It is outside `/registry/`, which holds API objects.
 const CLUSTER_ID_KEY: &[u8] = b"/ironclad/cluster-id";
@@ -39,6 +41,16 @@ pub(crate) enum StoreLocation {
 /// # Errors
 /// Returns a [`PermanentError`] that names what is missing and says how to recover.
 pub(crate) fn check_local_state(layout: &Layout, store: StoreLocation) -> anyhow::Result<()> {
+    let is_data_dir = Marker::find(layout.dir())?.is_some();
+    if let Some(foreign) = [layout.servers(), layout.kubeconfig()].iter().find(|path| path.exists())
+        && !is_data_dir
+    {
+        bail!(PermanentError(format!(
+            "{} was not created by Ironclad and would be overwritten. Use another --data-dir.",
+            foreign.display()
+        )));
+    }
+
     let has_run = has_run_before(layout);
     let has_data = store::has_data(&layout.store());
 
@@ -85,14 +97,38 @@ fn check_keys(layout: &Layout) -> anyhow::Result<()> {
 
 fn missing_key(layout: &Layout, missing: &Path) -> PermanentError {
     let pki = layout.pki();
+    let store = layout.store();
+
+    let otherwise = if crate::leave::recorded_members(layout).len() > 1 {
+        "Or replace this host: run 'ironclad node remove NODE' on another control-plane host, then \
+         'ironclad down --purge --force' here, and join again."
+            .to_owned()
+    } else {
+        format!(
+            "If it is lost for good, move {pki} aside and run 'ironclad-pki {pki}' to create new \
+             keys; other nodes must then join again. If you purged the cluster and want a new one, \
+             empty {store}.",
+            pki = pki.display(),
+            store = store.display(),
+        )
+    };
+
     PermanentError(format!(
-        "{missing} is missing, but the cluster already has data. A new CA or signing key would \
-         invalidate the credentials of all nodes, users and pods, so none was created. Restore the \
-         file from a backup or from another control-plane host. If it is lost for good, move {pki} \
-         aside and run 'ironclad-pki {pki}' to create new keys; other nodes must then join again.",
-        missing = missing.display(),
-        pki = pki.display(),
+        "{} is missing, but the cluster already has data. A new CA or signing key would invalidate \
+         the credentials of all nodes, users and pods, so none was created. Restore the file from a \
+         backup or from another control-plane host. {otherwise}",
+        missing.display(),
     ))
+}
+
+/// Opens a PKI directory. A missing or invalid CA is reported as a [`PermanentError`].
+pub(crate) fn open_pki(dir: &Path, ctx: &Context) -> anyhow::Result<Cluster> {
+    Cluster::open(dir, ctx.clock.now().as_second()).map_err(|error| match error {
+        ClusterError::MissingCa(_) | ClusterError::InvalidCa { .. } => {
+            PermanentError(error.to_string()).into()
+        }
+        error => error.into(),
+    })
 }
 
 /// Rejects `--accept-data-loss` on one of several control-plane hosts.

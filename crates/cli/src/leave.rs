@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow};
+use anyhow::{Context as _, anyhow, ensure};
 use daemon::Channel;
 use wire::etcdserverpb::cluster_client::ClusterClient;
 use wire::etcdserverpb::{Member, MemberListRequest, MemberRemoveRequest};
@@ -27,28 +27,33 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// # Errors
 /// Fails if there are other members and the removal cannot be committed, unless `force` is set.
 pub(crate) fn leave_control_plane(layout: &Layout, force: bool) -> anyhow::Result<()> {
-    let Some(own_address) = members::own_address(layout) else {
-        return Ok(());
-    };
-
     daemon::tls::install_provider();
-    let Err(error) = target::block(leave(layout, &own_address)) else {
-        return Ok(());
+
+    let result = match members::own_address(layout) {
+        Some(own_address) => target::block(leave(layout, &own_address)),
+        None if store::has_data(&layout.store()) && recorded_members(layout).len() > 1 => {
+            Err(anyhow!(
+                "its certificates in {} are missing; restore them, or run 'ironclad node remove \
+                 NODE' on another control-plane host and use --force here",
+                layout.store_pki().display()
+            ))
+        }
+        None => Ok(()),
     };
 
-    if force {
-        eprintln!(
-            "warning: this host ({own_address}) is still a member of the control plane: {error:#}. \
-             Run 'ironclad node remove NODE' on another control-plane host once it has a quorum."
-        );
-        return Ok(());
+    match result {
+        Ok(()) => Ok(()),
+        Err(error) if force => {
+            eprintln!("warning: this host may still be a member of the control plane: {error:#}");
+            Ok(())
+        }
+        Err(error) => Err(anyhow!(
+            "cannot remove this host from the control plane: {error:#}. Nothing was deleted, \
+             because the other members could lose their quorum. Make sure that this host and the \
+             other control-plane hosts are running, then try again. If you are deleting the whole \
+             cluster, add --force."
+        )),
     }
-
-    Err(anyhow!(
-        "cannot remove this host ({own_address}) from the control plane: {error:#}. Nothing was \
-         deleted, because the other members could lose their quorum. Start this host and the other \
-         control-plane hosts, then try again. If you are deleting the whole cluster, add --force."
-    ))
 }
 
 async fn leave(layout: &Layout, own_address: &str) -> anyhow::Result<()> {
@@ -62,7 +67,7 @@ async fn leave(layout: &Layout, own_address: &str) -> anyhow::Result<()> {
         return Ok(());
     }
 
-    let mut last_error = anyhow!("no member responded");
+    let mut last_error = None;
     for attempt in 0..ATTEMPTS {
         if attempt > 0 {
             tokio::time::sleep(RETRY_DELAY).await;
@@ -73,12 +78,12 @@ async fn leave(layout: &Layout, own_address: &str) -> anyhow::Result<()> {
             match remove_via(layout, via, own_address).await {
                 Ok(()) => return Ok(()),
                 Err(error) if via == own_address => drop(error),
-                Err(error) => last_error = anyhow!("{via}: {}", error.root_cause()),
+                Err(error) => last_error = Some(anyhow!("{via}: {}", error.root_cause())),
             }
         }
     }
 
-    Err(last_error)
+    Err(last_error.unwrap_or_else(|| anyhow!("no member responded")))
 }
 
 /// Asks the member at `via` to remove the member at `own_address`, if it has not been removed yet.
@@ -88,9 +93,22 @@ async fn remove_via(layout: &Layout, via: &str, own_address: &str) -> anyhow::Re
     let Some(own) = members.iter().find(|member| address(member) == own_address) else {
         return Ok(());
     };
-    if !members.iter().any(|member| member.id != own.id && !member.is_learner) {
+    let remaining_voters: Vec<&Member> =
+        members.iter().filter(|member| member.id != own.id && !member.is_learner).collect();
+    if remaining_voters.is_empty() {
         return Ok(());
     }
+
+    // The leader checks this too, but takes several seconds to notice that a member has stopped.
+    let probes = remaining_voters
+        .iter()
+        .map(|member| list_members(layout, address(member), Consistency::Quorum));
+    let healthy = futures::future::join_all(probes).await.iter().flatten().count();
+    ensure!(
+        healthy > remaining_voters.len() / 2,
+        "only {healthy} of the {} remaining members respond",
+        remaining_voters.len()
+    );
 
     let mut client = connect(layout, via)?;
     with_timeout(client.member_remove(MemberRemoveRequest { id: own.id })).await?;

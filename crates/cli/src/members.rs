@@ -47,7 +47,7 @@ fn peer_url(address: IpAddr) -> String {
 
 /// The authority of members, made where it is missing.
 fn authority(layout: &Layout, ctx: &Context) -> anyhow::Result<Cluster> {
-    Ok(Cluster::open(&layout.store_pki(), ctx.clock.now().as_second())?)
+    crate::identity::open_pki(&layout.store_pki(), ctx)
 }
 
 /// Settings of the member on this machine, whose address is `own`. `initial` are the members of a cluster that it joins.
@@ -120,6 +120,23 @@ pub(crate) async fn announce(
     let list = MemberListRequest { linearizable: true };
     let mut all =
         members.member_list(list).await.context("ask for the members")?.into_inner().members;
+
+    // A member that has run at this address had data that this host no longer has. Taking over its
+    // ID with an empty log would break Raft's guarantees, so it is replaced.
+    let is_former = |member: &wire::etcdserverpb::Member| {
+        member.peer_ur_ls.contains(&url) && !member.name.is_empty()
+    };
+    if let Some(position) = all.iter().position(is_former) {
+        let mut former = MaintenanceClient::new(channel(layout, &own.to_string())?);
+        let status = tokio::time::timeout(STATUS_TIMEOUT, former.status(StatusRequest {})).await;
+        if matches!(status, Ok(Ok(_))) {
+            bail!("a member of the control plane is already running at {own}");
+        }
+
+        let request = MemberRemoveRequest { id: all.remove(position).id };
+        members.member_remove(request).await.context("cannot remove this host's former member")?;
+    }
+
     if !all.iter().any(|member| member.peer_ur_ls.contains(&url)) {
         all = add(&mut members, &url, ctx).await.context("add this machine to the store")?;
     }

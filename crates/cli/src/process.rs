@@ -193,11 +193,22 @@ pub(crate) fn detach(
                 }
             },
             ended = ended => {
-                let (status, why) = (ended?, last(layout, "error: "));
+                let status = ended?;
+                if PermanentError::is_exit_status(status) && let Some(reason) = exit_reason(layout) {
+                    bail!(PermanentError(reason));
+                }
+
+                let why = last(layout, "error: ");
                 bail!("it ended at once with {status}{why}; see {}", layout.log().display())
             }
         }
     })
+}
+
+/// Returns the error message that the detached process printed as it exited.
+fn exit_reason(layout: &Layout) -> Option<String> {
+    let log = std::fs::read_to_string(layout.log()).ok()?;
+    log.lines().rev().find_map(|line| line.strip_prefix("error: ")).map(str::to_owned)
 }
 
 /// The last line of the log with these words in it, in brackets.

@@ -85,6 +85,9 @@ pub(crate) fn delete_files(
     for Kept { reason, path } in &kept {
         say!("  {} ({reason})", path.display());
     }
+    if store::has_data(&layout.store()) {
+        say!("Empty {} yourself before you start a new cluster here.", layout.store().display());
+    }
     if kept.iter().any(|kept| kept.reason == Reason::Volume) {
         say!("To delete the volumes too: ironclad down --purge --delete-volumes --data-dir {dir}");
     }
@@ -191,10 +194,12 @@ impl<'a> Purge<'a> {
     }
 
     /// Lists a directory, unless that would follow a symlink or cross a mount point.
+    ///
+    /// The node agent binds its directory onto itself, which leads nowhere else.
     fn enter(&mut self, dir: &Path) -> io::Result<Vec<PathBuf>> {
         if dir.is_symlink() {
             self.keep(dir.to_owned(), Reason::Symlink);
-        } else if self.is_mount_point(dir) {
+        } else if self.is_mount_point(dir) && !self.mounts.is_bound_to_itself(dir) {
             self.keep(dir.to_owned(), Reason::MountPoint);
         } else if dir.is_dir() {
             return fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect();

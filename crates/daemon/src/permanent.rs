@@ -16,6 +16,12 @@ const EXIT_STATUS: u8 = 78;
 pub struct PermanentError(pub String);
 
 impl PermanentError {
+    /// Returns whether a child process exited because of a `PermanentError`.
+    #[must_use]
+    pub fn is_exit_status(status: std::process::ExitStatus) -> bool {
+        status.code() == Some(EXIT_STATUS.into())
+    }
+
     /// Returns whether `error` is, or was caused by, a `PermanentError`.
     #[must_use]
     pub fn is_cause_of(error: &anyhow::Error) -> bool {

@@ -7,8 +7,8 @@ use daemon::{PermanentError, private_files};
 
 use crate::config::Config;
 
-/// The entries that older releases created with the process's umask.
-const ENTRIES: [&str; 5] = ["log", "member", "snapshots", "state", "state.mark"];
+/// The entries of a data directory. Anything else in it is not ours to change.
+const ENTRIES: [&str; 6] = ["log", "log.end", "member", "snapshots", "state", "state.mark"];
 
 /// Returns whether `dir` holds a member's identity, WAL or snapshots.
 #[must_use]

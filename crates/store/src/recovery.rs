@@ -53,6 +53,9 @@ pub enum RecoveryError {
     /// A member that has run before has no WAL.
     #[error("{0}: the WAL is missing, but this member has run before")]
     WalMissing(PathBuf),
+    /// The WAL end marker is gone, so a lost WAL tail could not be detected.
+    #[error("{0}: missing or damaged, so the WAL cannot be checked for lost writes")]
+    EndMarkerMissing(PathBuf),
     /// There is data, but the file with the member and cluster IDs is missing.
     #[error("{0}: the member file is missing, but the directory holds data")]
     MemberFileMissing(PathBuf),
@@ -69,6 +72,7 @@ impl RecoveryError {
             Self::Missing { .. }
             | Self::WalBehindState { .. }
             | Self::WalMissing(_)
+            | Self::EndMarkerMissing(_)
             | Self::MemberFileMissing(_) => true,
         }
     }

@@ -8,7 +8,7 @@ use daemon::{Disk as _, PermanentError, SystemDisk};
 use crate::config::Config;
 use crate::engine::Identity;
 use crate::join::{self, MEMBER_FILE, Stage};
-use crate::log::{self, Sizes};
+use crate::log::{self, Sizes, WalEnd};
 use crate::recovery::{Recovery, RecoveryError, recover, recover_at_least};
 use crate::state::State;
 use crate::{salvage, snapshot};
@@ -98,6 +98,10 @@ fn recover_intact(
             }
         }
         Some(_) if !has_wal => return Err(RecoveryError::WalMissing(dir.wal.clone())),
+        // The marker is durable before this stage is recorded. Older releases record neither.
+        Some(Stage::Started) if WalEnd::read(&SystemDisk, &dir.wal)?.is_none() => {
+            return Err(RecoveryError::EndMarkerMissing(WalEnd::path(&dir.wal)));
+        }
         Some(_) => {}
     }
 

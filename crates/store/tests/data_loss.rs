@@ -142,7 +142,7 @@ async fn start_error(dir: &Path) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn missing_wal_data_is_rejected_and_the_file_is_named() {
-    let faults: [Fault; 8] = [
+    let faults: [Fault; 10] = [
         (SEGMENT, truncate_wal),
         (SEGMENT, |dir| edit(&dir.join(SEGMENT), |bytes, used| bytes[used / 2..].fill(0))),
         (SEGMENT, |dir| edit(&dir.join(SEGMENT), |bytes, used| bytes.truncate(used - 9))),
@@ -154,6 +154,8 @@ async fn missing_wal_data_is_rejected_and_the_file_is_named() {
             others.for_each(|path| remove(dir, &[path.to_str().unwrap()]));
         }),
         ("member", |dir| remove(dir, &["member"])),
+        ("log.end", |dir| remove(dir, &["log.end"])),
+        ("log.end", |dir| fs::write(dir.join("log.end"), [7; 36]).unwrap()),
     ];
     let fixture = fixture(100).await;
 
@@ -184,8 +186,11 @@ async fn removed_last_segment_is_rejected_with_and_without_the_end_marker() {
     running.put(0, 10).await;
     running.stop().await;
 
-    for file in ["log/00000002.wal", "log.end"] {
-        remove(dir.path(), &[file, "state"]);
+    let lose_segment: fn(&Path) = |dir| remove(dir, &["log/00000002.wal"]);
+    for fault in [lose_segment, downgrade] {
+        fault(dir.path());
+        remove(dir.path(), &["state"]);
+
         let error = start_error(dir.path()).await;
         assert!(error.contains("00000002.wal: WAL segment is missing"), "{error}");
     }

@@ -51,7 +51,7 @@ impl WalEnd {
 
         let end = Self::decode(&bytes);
         if end.is_none() {
-            tracing::warn!(path = %path.display(), "ignoring a damaged WAL end marker");
+            tracing::warn!(path = %path.display(), "the WAL end marker is damaged");
         }
         Ok(end)
     }
