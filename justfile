@@ -13,13 +13,17 @@ night := 'PROGRAMS="$(realpath ' + target + '/release)" cargo test --workspace -
 default:
     @just --list
 
-# what CI runs: format, lints, all tests
+# Install missing packages, then run what CI runs: formatting, lints and tests
 ci:
     deploy/test.sh
 
-# the same without installing packages
+# Run the same without installing packages
 test:
     deploy/test.sh --no-install
+
+# Run the slow tier: QEMU, Docker and chaos tests (needs root)
+test-slow:
+    deploy/test.sh --slow
 
 # format everything
 fmt:

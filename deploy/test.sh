@@ -1,11 +1,22 @@
 #!/usr/bin/env bash
-# Installs what tests need, and runs all of them: format, lints, unit and integration tests.
-# --no-install for a machine that has all it needs.
+# Installs what the tests need, then checks formatting and lints and runs the unit and integration tests.
+#   --no-install   skip the installation
+#   --slow         run the slow tier instead: QEMU, Docker and chaos tests
 set -euo pipefail
 cd "$(dirname "$0")/.."
 source deploy/packages.sh
 
-if [ "${1:-}" != "--no-install" ]; then
+install=true
+profile=default
+for argument in "$@"; do
+  case $argument in
+  --no-install) install=false ;;
+  --slow) profile=slow ;;
+  *) echo "usage: $0 [--no-install] [--slow]" >&2 && exit 2 ;;
+  esac
+done
+
+if $install; then
   install_missing "${BUILD_PACKAGES[@]}" "${NODE_PACKAGES[@]}" "${TEST_PACKAGES[@]}"
   fetch_vm_kernel || echo "no kernel for a virtual machine: its tests will be listed as ignored" >&2
   fetch_helm || echo "no Helm: its tests will be listed as ignored" >&2
@@ -29,11 +40,12 @@ step lints; cargo clippy --workspace --all-targets --locked -- -D warnings
 step "build the images' programs"
 RUSTFLAGS="-C target-feature=+crt-static" cargo build --release --locked \
   --target "$(uname -m)-unknown-linux-gnu" -p ironclad-pause -p ironclad-demo
-step "build the daemons"; cargo build --workspace --bins --locked
+# With --tests, dependencies get the same features as under nextest and are compiled only once.
+step "build the daemons and tests"; cargo build --workspace --bins --tests --locked
 # Where everything was just installed, a test of nodes that is listed as ignored is a failure, not a success.
 if [ -n "${CI:-}" ] && [ "$(id -u)" -eq 0 ]; then
   step "what cannot be tested here"
-  ignored=$(cargo nextest list --workspace --locked --run-ignored only -E 'test(root_)' | tee -a /dev/stderr)
+  ignored=$(cargo nextest list --profile "$profile" --workspace --locked --run-ignored only -E 'test(root_)' | tee -a /dev/stderr)
   [ -z "$ignored" ] || { echo "the machine lacks something that tests of nodes need" >&2; exit 1; }
 fi
-step tests; cargo nextest run --workspace --locked --no-fail-fast
+step tests; cargo nextest run --profile "$profile" --workspace --locked --no-fail-fast
