@@ -13,10 +13,10 @@ use k8s_openapi::api::rbac::v1::{Role, RoleBinding};
 use serde_json::{Value, json};
 
 use crate::cluster::{INFO, INFO_NAMESPACE};
-use crate::kubeconfig;
 use crate::layout::Layout;
 use crate::table::Table;
 use crate::target::{Session, Target, block};
+use crate::{kubeconfig, members, servers};
 
 const NAMESPACE: &str = "kube-system";
 const ALPHABET: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
@@ -123,10 +123,24 @@ async fn create(args: &Create) -> anyhow::Result<()> {
     let info = info.context("ask for cluster-info, which `ironclad install` writes here")?;
     let kubeconfig = info.data.and_then(|mut data| data.remove("kubeconfig")).unwrap_or_default();
     let (server, ca) = kubeconfig::parse_cluster_info(&kubeconfig)?;
+    let server = running_server(&Layout::new(args.target.data_dir.as_deref())).unwrap_or(server);
     let hash = auth::pin::fingerprint(&ca)?;
     let more = if args.control_plane { " --control-plane" } else { "" };
     crate::say!("ironclad join --server {server} --token {printed} --ca-hash {hash}{more}");
     Ok(())
+}
+
+/// Returns the URL of a running API server, preferably this host's, if this host is a member.
+///
+/// `cluster-info` names the control-plane host that started last, which may have been removed since.
+fn running_server(layout: &Layout) -> Option<String> {
+    let own_address = members::own_address(layout)?;
+    let mut urls = servers::known(layout);
+
+    let own = urls.iter().position(|url| members::host(url) == own_address)?;
+    urls.rotate_left(own);
+    servers::reachable_first(&mut urls);
+    urls.into_iter().next()
 }
 
 /// What is shown to the API server of a printed token, `ID.SECRET`, and the key that follows in one for control planes. The

@@ -59,6 +59,10 @@ fn copy(from: &std::path::Path, to: &std::path::Path) -> std::io::Result<()> {
 fn crashed(dir: &std::path::Path) -> tempfile::TempDir {
     loop {
         let left = tempfile::tempdir().unwrap();
+
+        // The end marker is copied first, because it is never ahead of the WAL.
+        std::fs::copy(dir.join("log.end"), left.path().join("log.end")).unwrap();
+
         let parts = ["log", "snapshots"];
         if parts.iter().all(|part| copy(&dir.join(part), &left.path().join(part)).is_ok()) {
             std::fs::copy(dir.join("member"), left.path().join("member")).unwrap();
