@@ -11,7 +11,7 @@ use futures::StreamExt as _;
 use integration_tests::apart::Apart;
 use integration_tests::{Fleet, Seen, machine, name, ready};
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
 use libtest_mimic::Trial;
 use serde_json::{Value, json};
 
@@ -126,6 +126,10 @@ async fn kill_each(apart: &mut Apart) -> anyhow::Result<()> {
         tokio::time::sleep(BETWEEN).await;
         apart.kill(daemon)?;
         apart.start(daemon)?;
+
+        // An API server that loses its store while starting exits, and nothing here restarts it.
+        let client = apart.client()?;
+        again(|| client.get::<Namespace>("", "default")).await?;
     }
     Ok(())
 }
