@@ -131,3 +131,4 @@ RUN mount -t tmpfs none $host/part/disk && touch $host/part/disk/f
 DELETE pods/a
 soon RUN test ! -e $dir/node/pods/$uid
 RUN test -e $host/part/disk/f
+RUN umount $host/part/disk
