@@ -182,8 +182,8 @@ bench-ingress seconds="2" rounds="9":
 
 # the scheduler's decisions alone: latency among many nodes and pods (half a minute); the figures of docs/benchmarks.md
 bench-decisions nodes="5000" pods="50000":
-    cargo build --release --example decide
-    "{{target}}/release/examples/decide" {{nodes}} {{pods}}
+    cargo build --release --example bench_algorithm
+    "{{target}}/release/examples/bench_algorithm" {{nodes}} {{pods}}
 
 # the scheduler with simulated nodes (needs root; a minute); the figures of docs/benchmarks.md
 bench-scheduler:

@@ -5,18 +5,19 @@
 use std::sync::LazyLock;
 
 use api::catalog::{Catalog, Resource};
-use api::codec::{json, proto, yaml};
-use api::object::Value;
-use api::patch;
-use api::quantity::Quantity;
-use api::schema::{self, Type};
-use api::selector::{FieldSelector, LabelSelector};
+use api::field_selector::FieldSelector;
+use apimachinery::codec::{json, protobuf, yaml};
+use apimachinery::patch;
+use apimachinery::quantity::Quantity;
+use apimachinery::schema::{self, Type};
+use apimachinery::selector::LabelSelector;
+use apimachinery::value::Value;
 use bytes::Bytes;
 use prost::Message;
 use wire::etcdserverpb as etcd;
 
 /// The time when objects are shown and written.
-const NOW: api::time::Timestamp = api::time::Timestamp::UNIX_EPOCH;
+const NOW: apimachinery::time::Timestamp = apimachinery::time::Timestamp::UNIX_EPOCH;
 
 /// A target: its name, the function, and inputs to begin with.
 pub type Target = (&'static str, fn(&[u8]), &'static [&'static [u8]]);
@@ -105,17 +106,17 @@ fn two(data: &[u8]) -> Option<(Value, Value)> {
 
 /// A request's path, query, headers and body, as far as they are options.
 pub fn request(data: &[u8]) {
-    apiserver::outside::request(data);
+    apiserver::fuzzing::request(data);
 }
 
 /// What comes through a WebSocket.
 pub fn websocket(data: &[u8]) {
-    apiserver::outside::websocket(data);
+    apiserver::fuzzing::websocket(data);
 }
 
 /// What comes through a connection that speaks SPDY.
 pub fn spdy(data: &[u8]) {
-    apiserver::outside::spdy(data);
+    apiserver::fuzzing::spdy(data);
 }
 
 /// A kind that the first byte chooses, and the rest.
@@ -131,26 +132,27 @@ pub fn apply(data: &[u8]) {
     let Some((resource, rest)) = of_a_kind(data) else { return };
     let Some((live, config)) = two(rest) else { return };
     // Only known fields of their types come as far as this.
-    let known = |value| Some(api::codec::conform(value, &resource.schema).ok()?.value);
+    let known = |value| Some(apimachinery::codec::conform(value, &resource.schema).ok()?.value);
     let Some((mut live, config)) = known(live).zip(known(config)) else { return };
-    let writer = patch::apply::Writer { manager: "fuzz", subresource: "", now: NOW };
-    let applied =
-        |live: &Value, force| patch::apply::apply(Some(live), &config, resource, writer, force);
+    let writer = api::managedfields::Writer { manager: "fuzz", subresource: "", now: NOW };
+    let applied = |live: &Value, force| {
+        api::managedfields::apply(Some(live), &config, resource, writer, force)
+    };
     if let Ok(once) = applied(&live, true)
         // Who applied nothing is not remembered, and the next one is the first.
-        && !patch::apply::owned_by(&once, writer.manager).is_empty()
+        && !api::managedfields::owned_by(&once, writer.manager).is_empty()
     {
         let again = applied(&once, false).expect("what was applied can be applied");
         assert_eq!(text(&again.to_bytes()), text(&once.to_bytes()), "{}", resource.kind);
     }
-    patch::apply::track_update(Some(&config), &mut live, resource, writer);
+    api::managedfields::track_update(Some(&config), &mut live, resource, writer);
 }
 
 /// An object of any kind as a row of a table.
 pub fn table(data: &[u8]) {
     let Some((resource, rest)) = of_a_kind(data) else { return };
     if let Ok(object) = json::parse(rest) {
-        let _row = api::columns::row(resource, &object, NOW, api::columns::Include::Object);
+        let _row = api::printers::row(resource, &object, NOW, api::printers::Include::Object);
     }
 }
 
@@ -158,13 +160,13 @@ pub fn table(data: &[u8]) {
 pub fn rules(data: &[u8]) {
     let Some((resource, rest)) = of_a_kind(data) else { return };
     let Ok(sent) = json::parse(rest) else { return };
-    let Ok(known) = api::codec::conform(sent, &resource.schema) else { return };
+    let Ok(known) = apimachinery::codec::conform(sent, &resource.schema) else { return };
     let mut object = known.value;
     api::defaults::apply(&mut object, resource);
-    let _new = api::rules::validate_create(resource, &object);
-    let _again = api::rules::validate_update(resource, &object, &object);
-    let _status = api::rules::validate_status_update(resource, &object, &object);
-    let _told = api::rules::warnings(resource, &object, None);
+    let _new = api::validation::validate_create(resource, &object);
+    let _again = api::validation::validate_update(resource, &object, &object);
+    let _status = api::validation::validate_status_update(resource, &object, &object);
+    let _told = api::validation::warnings(resource, &object, None);
 }
 
 /// An expression in CEL, and its value.
@@ -172,7 +174,7 @@ pub fn expression(data: &[u8]) {
     static OBJECT: LazyLock<Value> = LazyLock::new(|| {
         json::parse(br#"{"a":[1,2],"b":"abc","c":{"d":null,"e":1.5}}"#).expect("JSON")
     });
-    if let Ok(program) = api::cel::Program::compile(text(data), &["object"]) {
+    if let Ok(program) = cel::Program::compile(text(data), &["object"]) {
         let _value = program.run(&[("object", (&*OBJECT).into())]).and_then(|found| found.value());
     }
 }
@@ -184,16 +186,16 @@ pub fn definition(data: &[u8]) {
     let row = ROW.find("apiextensions.k8s.io", "v1", "customresourcedefinitions");
     let row = row.expect("definitions are a kind");
     api::defaults::apply(&mut definition, row);
-    let sound = api::rules::validate_create(row, &definition).is_empty();
-    for resource in api::crd::resources(&definition) {
+    let sound = api::validation::validate_create(row, &definition).is_empty();
+    for resource in api::apiextensions::resources(&definition) {
         let mut object = object.clone();
         api::defaults::apply(&mut object, &resource);
-        let mut errors = api::error::FieldErrors::new();
+        let mut errors = apimachinery::error::FieldErrors::new();
         // What was refused is never served.
         if sound {
-            api::crd::validate(&resource, &object, None, &mut errors);
+            api::apiextensions::validate(&resource, &object, None, &mut errors);
         }
-        let _row = api::columns::row(&resource, &object, NOW, api::columns::Include::None);
+        let _row = api::printers::row(&resource, &object, NOW, api::printers::Include::None);
     }
 }
 
@@ -226,21 +228,25 @@ pub fn quantity(data: &[u8]) {
 
 /// A time.
 pub fn instant(data: &[u8]) {
-    if let Some(time) = api::time::parse(text(data)) {
-        let written = api::time::format_micro(time);
-        assert_eq!(api::time::parse(&written).map(api::time::format_micro), Some(written));
+    if let Some(time) = apimachinery::time::parse(text(data)) {
+        let written = apimachinery::time::format_micro(time);
+        assert_eq!(
+            apimachinery::time::parse(&written).map(apimachinery::time::format_micro),
+            Some(written)
+        );
     }
 }
 
 /// The path of a printer column.
 pub fn json_path(data: &[u8]) {
-    let _path = api::jsonpath::Path::parse(text(data));
+    let _path = apimachinery::jsonpath::Path::parse(text(data));
 }
 
 /// A body in JSON.
 pub fn json_text(data: &[u8]) {
     // The body of a pod is looked through before anybody knows that it is JSON.
-    let members: Vec<&[u8]> = api::codec::text::members(data).map(|(_, at)| &data[at]).collect();
+    let members: Vec<&[u8]> =
+        apimachinery::codec::raw_json::members(data).map(|(_, at)| &data[at]).collect();
     if let Ok(value) = json::parse(data) {
         assert!(value.as_object().is_none() || members.iter().all(|v| json::parse(v).is_ok()));
         let written = value.to_bytes();
@@ -263,22 +269,22 @@ pub fn yaml_text(data: &[u8]) {
 pub fn object(data: &[u8]) {
     let Some((ty, body)) = typed(data) else { return };
     if let Ok(decoded) = json::decode(body, ty) {
-        same_in_protobuf(&proto::message(&decoded.value, ty), ty);
+        same_in_protobuf(&protobuf::message(&decoded.value, ty), ty);
     }
 }
 
 /// A body in protobuf, in its envelope or without.
 pub fn protobuf(data: &[u8]) {
-    let _envelope = proto::open(data);
+    let _envelope = protobuf::open(data);
     let Some((ty, raw)) = typed(data) else { return };
-    if let Ok(value) = proto::decode(raw, ty) {
-        same_in_protobuf(&proto::message(&value, ty), ty);
+    if let Ok(value) = protobuf::decode(raw, ty) {
+        same_in_protobuf(&protobuf::message(&value, ty), ty);
     }
 }
 
 fn same_in_protobuf(written: &[u8], ty: &Type) {
-    let again = proto::decode(written, ty).expect("our own protobuf");
-    assert_eq!(proto::message(&again, ty), written, "{}", ty.name);
+    let again = protobuf::decode(written, ty).expect("our own protobuf");
+    assert_eq!(protobuf::message(&again, ty), written, "{}", ty.name);
 }
 
 /// A JSON patch on an object, both in one input with a NUL between.
@@ -315,17 +321,17 @@ pub fn etcd_request(data: &[u8]) {
         }
     }
     same::<etcd::RangeRequest>(data, |request| {
-        let _checked = store::mvcc::check::range(request);
+        let _checked = store::mvcc::validate::range(request);
     });
     same::<etcd::PutRequest>(data, |request| {
-        let _checked = store::mvcc::check::put(request);
+        let _checked = store::mvcc::validate::put(request);
     });
     same::<etcd::DeleteRangeRequest>(data, |request| {
-        let _checked = store::mvcc::check::delete(request);
+        let _checked = store::mvcc::validate::delete(request);
     });
     same::<etcd::TxnRequest>(data, |request| {
-        let _checked = store::mvcc::check::txn(request);
-        let _read_only = store::mvcc::check::read_only(request);
+        let _checked = store::mvcc::validate::txn(request);
+        let _read_only = store::mvcc::validate::read_only(request);
     });
     same::<etcd::WatchRequest>(data, |_| {});
 }
@@ -363,8 +369,8 @@ pub fn store_op(data: &[u8]) {
 pub fn peer_message(data: &[u8]) {
     comes_back::<wire::store::Batch>(data);
     comes_back::<wire::store::Chunk>(data);
-    comes_back::<store::members::Members>(data);
-    comes_back::<store::members::Change>(data);
+    comes_back::<store::membership::Members>(data);
+    comes_back::<store::membership::Change>(data);
 }
 
 /// What the store reads back from its disk.

@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use client::transport::Delete;
+use client::client::Delete;
 use client::{Cache, Client, Select};
 use daemon::Context;
-use integration_tests::apart::Apart;
+use integration_tests::processes::Apart;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
@@ -100,14 +100,14 @@ impl Bench {
     }
 
     fn client(&self) -> Client {
-        daemon::tls::install_provider();
+        daemon::net::tls::install_provider();
         let read = |name: &str| std::fs::read_to_string(self.dir.join("pki").join(name)).unwrap();
-        let tls = daemon::tls::ClientTls {
+        let tls = daemon::net::tls::ClientTls {
             ca: read("ca.crt"),
             identity: Some((read("admin.crt"), read("admin.key"))),
             server_name: None,
         };
-        let channel = daemon::channel::connect("https://127.0.0.1:6443", Some(&tls)).unwrap();
+        let channel = daemon::net::channel::connect("https://127.0.0.1:6443", Some(&tls)).unwrap();
         Client::new(channel, "bench")
     }
 
@@ -272,7 +272,7 @@ async fn killed(cache: &Cache, pod: &Pod) -> Duration {
         status.container_statuses?.into_iter().next()
     };
     let id = status().and_then(|status| status.container_id).unwrap();
-    let groups = integration_tests::machine::cgroups(&[id.rsplit('/').next().unwrap().to_owned()]);
+    let groups = integration_tests::host::cgroups(&[id.rsplit('/').next().unwrap().to_owned()]);
     let processes = std::fs::read_to_string(groups[0].join("cgroup.procs")).unwrap();
     let began = Instant::now();
     for pid in processes.lines() {

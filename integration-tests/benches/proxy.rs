@@ -12,10 +12,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use client::transport::Delete;
+use client::client::Delete;
 use client::{Client, Key, Kind, Patch};
-use integration_tests::apart::Apart;
-use integration_tests::neighbour::Neighbour;
+use integration_tests::netns::Neighbour;
+use integration_tests::processes::Apart;
 use integration_tests::{cpu_s, resident_mib};
 use k8s_openapi::api::core::v1::{Node, Pod, Service, ServiceAccount};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -338,7 +338,7 @@ fn policies(bench: &mut Bench) {
 }
 
 fn within<T: Send>(pod: &Neighbour, job: impl FnOnce() -> T + Send) -> T {
-    integration_tests::neighbour::within(pod.namespace().trim_start_matches("--net="), job).unwrap()
+    integration_tests::netns::within(pod.namespace().trim_start_matches("--net="), job).unwrap()
 }
 
 /// kube-proxy as its own users start it; what sets limits of the kernel is left out.
@@ -364,7 +364,7 @@ fn main() {
         run(&format!("ip addr add {pod}/32 dev lo"));
         serve(pod);
     }
-    daemon::tls::install_provider();
+    daemon::net::tls::install_provider();
     let peer = std::env::var_os("KUBERNETES_BIN").map(|bin| PathBuf::from(bin).join("kube-proxy"));
     println!(
         "| Services of {ENDPOINTS} endpoints | proxy | all rules: time, processor time | change to rule, p50 / p99 | processor time \

@@ -10,11 +10,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use client::transport::{Delete, Scope};
+use client::client::{Delete, Scope};
 use client::{Cache, Client, Kind, Patch, Select};
 use daemon::Context;
 use futures::StreamExt as _;
-use integration_tests::apart::Apart;
+use integration_tests::processes::Apart;
 use integration_tests::{cpu_s, program, resident_mib};
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::{Node, Pod};
@@ -33,7 +33,7 @@ fn main() {
         .expect("a network namespace needs root");
     let up = Command::new("ip").args(["link", "set", "lo", "up"]).status().unwrap();
     assert!(up.success());
-    daemon::tls::install_provider();
+    daemon::net::tls::install_provider();
     let number = |at: usize, or: usize| words.get(at).map_or(or, |word| word.parse().unwrap());
     // On the cores of the cluster, threads that wake each other would take its time.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();

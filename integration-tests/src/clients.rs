@@ -11,7 +11,7 @@ use wire::etcdserverpb::kv_client::KvClient;
 use wire::etcdserverpb::maintenance_client::MaintenanceClient;
 use wire::etcdserverpb::{HashKvRequest, PutRequest, RangeRequest, StatusRequest, StatusResponse};
 
-use crate::members::{Members, soon};
+use crate::store_cluster::{Members, soon};
 
 /// Clients that write at the same time, and how long one of them waits for an answer before it asks another member.
 const WRITERS: usize = 4;
@@ -24,7 +24,7 @@ const ROUND_WRITES: usize = 40;
 /// # Errors
 /// When the address cannot be used.
 pub fn channel(endpoint: &str) -> anyhow::Result<daemon::Channel> {
-    daemon::channel::connect(endpoint, None)
+    daemon::net::channel::connect(endpoint, None)
 }
 
 /// Writes a key, or gives up soon.

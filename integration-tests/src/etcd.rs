@@ -9,14 +9,13 @@ use anyhow::Context as _;
 use wire::etcdserverpb::RangeRequest;
 use wire::etcdserverpb::kv_client::KvClient;
 
-use crate::members::soon;
 use crate::program;
+use crate::store_cluster::soon;
 
 /// Whether this machine has etcd and etcdctl.
 #[must_use]
 pub fn is_here() -> bool {
-    crate::machine::answers("etcd", &["--version"])
-        && crate::machine::answers("etcdctl", &["version"])
+    crate::host::answers("etcd", &["--version"]) && crate::host::answers("etcdctl", &["version"])
 }
 
 /// A process that is killed when dropped.
@@ -90,7 +89,7 @@ pub fn store(dir: &Path, data: &str) -> anyhow::Result<(Running, String)> {
 /// # Errors
 /// When it does not.
 pub async fn answers(endpoint: &str) -> anyhow::Result<()> {
-    let mut client = KvClient::new(daemon::channel::connect(endpoint, None)?);
+    let mut client = KvClient::new(daemon::net::channel::connect(endpoint, None)?);
     client.range(RangeRequest { key: "x".into(), ..RangeRequest::default() }).await?;
     Ok(())
 }

@@ -4,26 +4,26 @@
 //! directory of its own; [`Seen`] waits, on watches, for what should come about; [`load`] asks a Service without pause
 //! and counts what goes wrong.
 
-pub mod apart;
+pub mod apiservers;
 pub mod clients;
 pub mod etcd;
+pub mod host;
 pub mod imports;
-pub mod lab;
 pub mod load;
-pub mod machine;
-pub mod members;
-pub mod neighbour;
-mod seen;
-pub mod servers;
+pub mod netns;
+pub mod processes;
 pub mod source;
+pub mod store_cluster;
+pub mod store_netns;
 pub mod vm;
+mod wait;
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 
 use anyhow::{Context as _, bail, ensure};
 
-pub use seen::{Seen, container, name, ready, uid};
+pub use wait::{Seen, container, name, ready, uid};
 
 /// A cluster of one machine in a directory of its own, stopped and removed when dropped.
 #[derive(Debug)]
@@ -269,14 +269,14 @@ pub fn connect(url: &str, pki: &Path) -> anyhow::Result<client::Client> {
 }
 
 fn channel(url: &str, pki: &Path, who: &str) -> anyhow::Result<daemon::Channel> {
-    daemon::tls::install_provider();
+    daemon::net::tls::install_provider();
     let read = |name: &str| std::fs::read_to_string(pki.join(name)).context(name.to_owned());
-    let tls = daemon::tls::ClientTls {
+    let tls = daemon::net::tls::ClientTls {
         ca: read("ca.crt")?,
         identity: Some((read(&format!("{who}.crt"))?, read(&format!("{who}.key"))?)),
         server_name: None,
     };
-    daemon::channel::connect(url, Some(&tls))
+    daemon::net::channel::connect(url, Some(&tls))
 }
 
 /// Nodes that run nothing, as `ironclad simulate nodes` plays them; they stop when dropped, and stay registered.

@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
 use crate::Seen;
-use crate::members::soon;
+use crate::store_cluster::soon;
 
 /// How many clients ask at the same time.
 const CLIENTS: usize = 4;

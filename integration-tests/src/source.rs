@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::apart::project;
+use crate::processes::project;
 
 /// A Rust file of the project.
 #[derive(Debug)]

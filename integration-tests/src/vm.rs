@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 
-use crate::machine::{images, output};
+use crate::host::{images, output};
 use crate::program;
 
 const DISK_BYTES: u64 = 4 << 30;
@@ -74,7 +74,7 @@ exec switch_root /disk /init
 /// What this machine lacks to run another, on which pods can run.
 #[must_use]
 pub fn lacks() -> Vec<&'static str> {
-    [crate::machine::lacks(), lacks_machine()].concat()
+    [crate::host::lacks(), lacks_machine()].concat()
 }
 
 /// What this machine lacks to run any other.

@@ -5,13 +5,14 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use integration_tests::apart::{DAEMONS, project};
+use integration_tests::processes::{DAEMONS, project};
 use integration_tests::source::{check_written, files, sources};
-use integration_tests::{machine, program};
+use integration_tests::{host, program};
 
 /// The settings that every daemon has, and where the structs are that settings are made of.
 const COMMON: &str = "crates/daemon/src/config.rs";
-const STRUCTS: &[&str] = &["crates/daemon/src/tls.rs", "crates/daemon/src/telemetry.rs", COMMON];
+const STRUCTS: &[&str] =
+    &["crates/daemon/src/net/tls.rs", "crates/daemon/src/telemetry.rs", COMMON];
 const WRITTEN: &str = "Written by a test from the code (`just bless`).";
 
 /// A public field of a struct: its name, its type, what it says of itself.
@@ -69,7 +70,7 @@ fn settings_are_described() {
     );
     for daemon in DAEMONS {
         let program = program(&format!("ironclad-{daemon}")).unwrap().display().to_string();
-        let printed = machine::output(&program, &["--print-config"]).unwrap();
+        let printed = host::output(&program, &["--print-config"]).unwrap();
         let values: toml::Value = toml::from_str(&printed).unwrap();
         let mut all = structs(&format!("crates/{daemon}/src/config.rs"));
         for path in STRUCTS {
@@ -119,7 +120,10 @@ fn resources_are_described() {
     let mut rows: Vec<String> = Vec::new();
     for resource in catalog.all() {
         let join = |list: &[_]| {
-            list.iter().map(|s: &api::schema::Str| s.to_string()).collect::<Vec<_>>().join(", ")
+            list.iter()
+                .map(|s: &apimachinery::schema::Str| s.to_string())
+                .collect::<Vec<_>>()
+                .join(", ")
         };
         let subresources: Vec<String> =
             resource.subresources.iter().map(|s| s.name.to_string()).collect();
@@ -151,7 +155,7 @@ fn installed_files_can_be_used() {
     for (daemon, config) in DAEMONS.iter().zip(names) {
         let program = program(&format!("ironclad-{daemon}")).unwrap().display().to_string();
         let path = project(&config).display().to_string();
-        machine::output(&program, &["--config", &path, "--check"]).unwrap();
+        host::output(&program, &["--config", &path, "--check"]).unwrap();
         let unit = project(&format!("deploy/systemd/ironclad-{daemon}.service"));
         let unit = std::fs::read_to_string(unit).unwrap();
         let start =

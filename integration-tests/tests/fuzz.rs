@@ -68,7 +68,7 @@ fn changed(seed: &[u8], changes: &[Change]) -> Vec<u8> {
 
 /// What `cargo fuzz` has found worth keeping for a target: inputs, each after its length in four bytes.
 fn packed(name: &str) -> std::path::PathBuf {
-    integration_tests::apart::project(&format!("fuzz/corpus/{name}.packed"))
+    integration_tests::processes::project(&format!("fuzz/corpus/{name}.packed"))
 }
 
 fn corpus(name: &str) -> Vec<Vec<u8>> {
@@ -155,7 +155,7 @@ macro_rules! feeds {
         assert_eq!(fed.to_vec(), known);
         for name in known {
             let path = format!("fuzz/fuzz_targets/{name}.rs");
-            assert!(integration_tests::apart::project(&path).exists(), "{path}");
+            assert!(integration_tests::processes::project(&path).exists(), "{path}");
         }
         let dir = |variable: &str| std::env::var_os(variable).map(std::path::PathBuf::from);
         if let Some(dir) = dir("FUZZ_UNPACK") {

@@ -3,106 +3,42 @@
 //! Some of them start this program again inside a virtual machine.
 #![allow(clippy::disallowed_methods)] // tests as a whole
 
-mod apart;
-mod api_servers;
-mod automation;
-mod cgroup2;
-mod claims;
-mod confined;
-mod converge;
-mod data_dir;
-mod faults;
-mod foreign;
-mod helm;
-mod install;
-mod kills;
-mod kubectl;
-mod lab_compose;
-mod large_objects;
-mod machines;
-mod membership;
-mod modes;
-mod node_credentials;
-mod order;
-mod pods;
-mod policies;
-mod proxied;
-mod purge;
-mod reserve;
-mod restart;
-mod runtimes;
-mod services;
-mod sets;
-mod storage;
-mod store_agrees;
-mod store_chaos;
-mod store_cluster;
-mod store_for_kubernetes;
-mod store_import;
-mod store_pages;
-mod store_repair;
-mod stories;
-mod streaming;
-mod subcommands;
-mod tenant_limits;
-mod unreliable;
-mod workloads;
+mod api_server;
+mod chaos;
+mod clients;
+mod cluster;
+mod controllers;
+mod datastore;
+mod network;
+mod node;
+mod scripts;
+mod volumes;
 
 use std::process::ExitCode;
+
+use cluster::install;
+use network::proxy_modes;
+use node::{apparmor_selinux, cgroup2};
 
 fn main() -> ExitCode {
     match std::env::args().nth(1).as_deref() {
         Some(cgroup2::INSIDE) => return cgroup2::main(),
-        Some(confined::INSIDE) => return confined::main(),
-        Some(modes::INSIDE) => return modes::main(),
+        Some(apparmor_selinux::INSIDE) => return apparmor_selinux::main(),
+        Some(proxy_modes::INSIDE) => return proxy_modes::main(),
         Some(install::BOOT) => return install::main(),
         _ => {}
     }
     let trials = [
-        apart::trials(),
-        api_servers::trials(),
-        automation::trials(),
-        cgroup2::trials(),
-        claims::trials(),
-        confined::trials(),
-        converge::trials(),
-        data_dir::trials(),
-        faults::trials(),
-        foreign::trials(),
-        helm::trials(),
-        install::trials(),
-        kills::trials(),
-        kubectl::trials(),
-        lab_compose::trials(),
-        large_objects::trials(),
-        machines::trials(),
-        membership::trials(),
-        modes::trials(),
-        node_credentials::trials(),
-        order::trials(),
-        pods::trials(),
-        policies::trials(),
-        proxied::trials(),
-        purge::trials(),
-        reserve::trials(),
-        restart::trials(),
-        runtimes::trials(),
-        services::trials(),
-        sets::trials(),
-        storage::trials(),
-        store_agrees::trials(),
-        store_chaos::trials(),
-        store_cluster::trials(),
-        store_for_kubernetes::trials(),
-        store_import::trials(),
-        store_pages::trials(),
-        store_repair::trials(),
-        stories::trials(),
-        streaming::trials(),
-        subcommands::trials(),
-        tenant_limits::trials(),
-        unreliable::trials(),
-        workloads::trials(),
+        api_server::trials(),
+        chaos::trials(),
+        clients::trials(),
+        cluster::trials(),
+        controllers::trials(),
+        datastore::trials(),
+        network::trials(),
+        node::trials(),
+        scripts::trials(),
+        volumes::trials(),
     ];
-    integration_tests::machine::run(trials.into_iter().flatten().collect())
+    integration_tests::host::run(trials.into_iter().flatten().collect())
 }

@@ -3,29 +3,31 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use integration_tests::apart::project;
 use integration_tests::imports;
+use integration_tests::processes::project;
 use integration_tests::source::{Source, files, sources};
 
 /// Each crate, and the workspace crates that it may depend on.
 const CRATES: &[(&str, &[&str])] = &[
-    ("api", &[]),
+    ("apimachinery", &[]),
+    ("cel", &["apimachinery"]),
+    ("api", &["apimachinery", "cel"]),
     ("wire", &[]),
     ("auth", &[]),
     ("daemon", &["auth"]),
-    ("client", &["api", "wire", "daemon"]),
+    ("client", &["wire", "daemon"]),
     ("store", &["wire", "daemon"]),
-    ("apiserver", &["api", "wire", "auth", "daemon"]),
-    ("scheduler", &["api", "client", "daemon", "wire"]),
-    ("controller-manager", &["api", "client", "daemon", "auth", "wire"]),
-    ("node-agent", &["api", "client", "daemon", "auth", "wire"]),
-    ("proxy", &["api", "client", "daemon"]),
-    ("dns", &["api", "client", "daemon"]),
-    ("ingress", &["api", "client", "daemon"]),
+    ("apiserver", &["api", "apimachinery", "cel", "wire", "auth", "daemon"]),
+    ("scheduler", &["api", "apimachinery", "cel", "client", "daemon", "wire"]),
+    ("controller-manager", &["api", "apimachinery", "cel", "client", "daemon", "auth", "wire"]),
+    ("node-agent", &["api", "apimachinery", "client", "daemon", "auth", "wire"]),
+    ("proxy", &["apimachinery", "client", "daemon"]),
+    ("dns", &["client", "daemon"]),
+    ("ingress", &["client", "daemon"]),
     (
         "cli",
         &[
-            "api",
+            "apimachinery",
             "wire",
             "auth",
             "daemon",
@@ -40,7 +42,7 @@ const CRATES: &[(&str, &[&str])] = &[
             "ingress",
         ],
     ),
-    ("testkit", &["api", "wire", "daemon", "client"]),
+    ("testkit", &["wire", "daemon", "client"]),
 ];
 
 /// Import cycles between top-level modules that have not been broken up yet, by crate.
@@ -80,13 +82,13 @@ const REMAINING_CYCLES: &[(&str, &str)] = &[
 
 /// Foreign types, and the only files that may name them.
 const FOREIGN: &[(&str, &[&str])] = &[
-    ("raft::", &["crates/store/src/node.rs"]),
-    ("sled::", &["crates/store/src/state.rs"]),
-    ("nftnl", &["crates/proxy/src/nft.rs"]),
-    ("hickory_server", &["crates/dns/src/serve.rs", "crates/dns/src/serve/upstream.rs"]),
+    ("raft::", &["crates/store/src/raft/node.rs"]),
+    ("sled::", &["crates/store/src/storage/backend.rs"]),
+    ("nftnl", &["crates/proxy/src/proxier/nftables.rs"]),
+    ("hickory_server", &["crates/dns/src/server.rs", "crates/dns/src/server/forward.rs"]),
     (
         "wire::cri",
-        &["crates/node-agent/src/runtime.rs", "crates/node-agent/src/runtime/messages.rs"],
+        &["crates/node-agent/src/runtime.rs", "crates/node-agent/src/runtime/convert.rs"],
     ),
 ];
 
@@ -94,9 +96,9 @@ const FOREIGN: &[(&str, &[&str])] = &[
 const EMPTY_NAMES: &[&str] = &["common", "core", "util", "utils", "helpers", "misc", "types"];
 /// Where such a name is one of Kubernetes' own.
 const NAMES_OF_KUBERNETES: &[&str] = &[
-    "crates/api/src/catalog/core.rs",
-    "crates/api/src/columns/core.rs",
-    "crates/api/src/rules/core.rs",
+    "crates/api/src/catalog/core",
+    "crates/api/src/printers/core",
+    "crates/api/src/validation/core",
 ];
 
 fn refuse(what: &str, found: &[String]) {
@@ -191,7 +193,7 @@ fn names_say_something() {
     for source in sources() {
         let parts = source.path.trim_end_matches(".rs").split('/');
         let empty = parts.into_iter().any(|part| EMPTY_NAMES.contains(&part));
-        if empty && !NAMES_OF_KUBERNETES.contains(&source.path.as_str()) {
+        if empty && !NAMES_OF_KUBERNETES.iter().any(|prefix| source.path.starts_with(prefix)) {
             found.push(source.path.clone());
         }
     }

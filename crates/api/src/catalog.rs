@@ -6,25 +6,23 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
-use crate::columns::{self, Cells, Column};
-use crate::error::{FieldErrors, ResourceName};
-use crate::object::Value;
-use crate::schema::{self, Ref, Str, Type};
+use crate::printers::{self, Cells, Column};
+use apimachinery::error::{FieldErrors, ResourceName};
+use apimachinery::schema::{self, Ref, Str, Type};
+use apimachinery::value::Value;
 
 mod admissionregistration;
 mod apiextensions;
 mod apps;
-mod autoscaler_versions;
+mod auth;
 mod autoscaling;
 mod batch;
-pub(crate) mod convert;
 mod core;
 mod metrics;
 mod networking;
 mod policy;
 mod rbac;
 mod resource;
-mod review;
 mod storage;
 
 /// Validates an object: on create without, on update with the old one. The object has its defaults.
@@ -267,11 +265,6 @@ pub fn api_version(group: &str, version: &str) -> String {
     if group.is_empty() { version.to_owned() } else { [group, "/", version].concat() }
 }
 
-/// Splits `apiVersion` into group and version.
-pub fn split_api_version(text: &str) -> (&str, &str) {
-    text.split_once('/').unwrap_or(("", text))
-}
-
 /// One API group with its versions, preferred first.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Group {
@@ -299,7 +292,7 @@ impl Catalog {
             networking::REGISTRATION,
             apps::ROWS,
             policy::EVENTS,
-            review::ROWS,
+            auth::ROWS,
             autoscaling::ROWS,
             batch::ROWS,
             networking::CERTIFICATES,
@@ -345,7 +338,7 @@ impl Catalog {
             }
         }
         for group in catalog.groups.iter_mut().filter(|g| !g.name.is_empty()) {
-            group.versions.sort_by(|a, b| crate::name::compare_versions(a, b));
+            group.versions.sort_by(|a, b| apimachinery::names::compare_versions(a, b));
         }
         catalog
     }
@@ -481,7 +474,7 @@ impl Row {
             scale: None,
             prefix: plural,
             selectable: &[],
-            columns: (columns::PLAIN, columns::plain),
+            columns: (printers::PLAIN, printers::plain),
             name_rule: NameRule::Subdomain,
             generation: Generation::None,
             stored: true,
@@ -695,7 +688,7 @@ impl Row {
             storage_prefix: self.prefix.into(),
             schema: Ref::Static(schema),
             selectable: self.selectable_fields(),
-            columns: columns::parse(self.columns.0),
+            columns: printers::parse(self.columns.0),
             cells: Some(self.columns.1),
             immutable: Vec::new(),
             name_rule: self.name_rule,

@@ -4,8 +4,8 @@
 //! and emptiness differ (pointers), required ones are always there.
 
 use crate::catalog::Resource;
-use crate::object::{Map, Value};
-use crate::schema::{Field, Place, Shape, Type};
+use apimachinery::schema::{Field, Place, Shape, Type};
+use apimachinery::value::{Map, Value};
 
 pub mod kinds;
 pub mod pod;
@@ -76,7 +76,7 @@ fn complete(object: &mut Value, ty: &Type, empties: Empties) {
 /// A value that is absent or was empty becomes its default or its zero value.
 fn settle_absent(map: &mut Map, field: &Field, empties: Empties) {
     if empties != Empties::Zero && !field.default.is_empty() {
-        if let Ok(v) = crate::codec::json::parse(field.default.as_bytes()) {
+        if let Ok(v) = apimachinery::codec::json::parse(field.default.as_bytes()) {
             map.insert(field.name.as_ref(), v);
         }
         return;
@@ -106,7 +106,9 @@ fn walk(value: &mut Value, shape: &Shape, empties: Empties) {
         (Shape::SchemaOr(_), Value::Array(items)) => {
             items.iter_mut().for_each(|v| walk(v, shape, empties))
         }
-        (Shape::SchemaOr(_), v) => complete(v, crate::codec::proto::schema_type(), empties),
+        (Shape::SchemaOr(_), v) => {
+            complete(v, apimachinery::codec::protobuf::schema_type(), empties)
+        }
         (Shape::List(item), Value::Array(items)) if is_deep(&item.shape) => {
             items.iter_mut().for_each(|v| walk(v, &item.shape, empties));
         }
@@ -141,13 +143,13 @@ fn custom(object: &mut Value, ty: &Type) {
     }
 }
 
-fn custom_default(field: &crate::schema::Field) -> Option<Value> {
+fn custom_default(field: &apimachinery::schema::Field) -> Option<Value> {
     let text = Some(field.default.as_bytes()).filter(|text| !text.is_empty())?;
-    crate::codec::json::parse(text).ok()
+    apimachinery::codec::json::parse(text).ok()
 }
 
 /// Fills in a value and all below it; whether it is one then.
-fn custom_value(value: &mut Value, field: &crate::schema::Field) -> bool {
+fn custom_value(value: &mut Value, field: &apimachinery::schema::Field) -> bool {
     if value.is_null() && !field.nullable {
         let Some(default) = custom_default(field) else { return false };
         *value = default;

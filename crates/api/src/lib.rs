@@ -12,31 +12,21 @@
 //!
 //! There is no clock, no randomness and no I/O here: times and random bytes are arguments.
 
+pub mod apiextensions;
 pub mod catalog;
-pub mod cel;
-pub mod codec;
-pub mod columns;
-pub mod crd;
+mod conversion;
 pub mod defaults;
-pub mod error;
-pub mod features;
-pub mod intstr;
-pub mod jsonpath;
-pub mod meta;
-pub mod name;
-pub mod object;
+pub mod field_selector;
+pub mod managedfields;
 pub mod openapi;
-pub mod patch;
-mod pattern;
 pub mod pod_security;
-pub mod quantity;
+pub mod printers;
 pub mod quota;
-pub mod rules;
-pub mod schema;
-pub mod selector;
 pub mod strategy;
-pub mod time;
+pub mod validation;
+pub mod warnings;
 
 pub use catalog::{Catalog, Resource};
-pub use error::{ApiError, FieldErrors};
-pub use object::{Map, Value};
+
+#[cfg(test)]
+mod tests;

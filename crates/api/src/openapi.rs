@@ -5,9 +5,9 @@
 use std::collections::BTreeMap;
 
 use crate::catalog::{Catalog, Resource};
-use crate::json;
-use crate::object::{Map, Value};
-use crate::schema::{self, Field, ListType, Shape, Type};
+use apimachinery::json;
+use apimachinery::schema::{self, Field, ListType, Shape, Type};
+use apimachinery::value::{Map, Value};
 
 mod gnostic;
 mod swagger;
@@ -305,7 +305,10 @@ fn field_schema(f: &Field, need: &mut dyn FnMut(&str)) -> Value {
         v = all;
     }
     if !f.default.is_empty() {
-        v.set("default", crate::codec::json::parse(f.default.as_bytes()).unwrap_or_default());
+        v.set(
+            "default",
+            apimachinery::codec::json::parse(f.default.as_bytes()).unwrap_or_default(),
+        );
     } else if f.keep {
         match &f.shape {
             Shape::Object(_) if !f.pointer => v.set("default", Value::object()),

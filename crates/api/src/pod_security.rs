@@ -2,7 +2,7 @@
 //!
 //! Specified by <https://kubernetes.io/docs/concepts/security/pod-security-standards/>, in each of its versions.
 
-use crate::object::Value;
+use apimachinery::value::Value;
 
 /// How strict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -533,7 +533,7 @@ mod tests {
 
     #[test]
     fn a_hardened_pod_breaks_nothing() {
-        let spec = crate::json!({
+        let spec = apimachinery::json!({
             "volumes": [{"name": "v", "image": {"reference": "i"}}],
             "securityContext": {"runAsNonRoot": true, "seccompProfile": {"type": "RuntimeDefault"}},
             "containers": [{"name": "c", "securityContext":
@@ -544,7 +544,7 @@ mod tests {
 
     #[test]
     fn users_of_its_own_excuse_a_pod_since_1_35_but_no_open_proc_where_restricted() {
-        let spec = crate::json!({
+        let spec = apimachinery::json!({
             "hostUsers": false,
             "securityContext": {"runAsUser": 0, "seccompProfile": {"type": "RuntimeDefault"}},
             "containers": [{"name": "c", "securityContext":
@@ -565,40 +565,40 @@ mod tests {
     fn each_rule_names_who_breaks_it() {
         let cases = [
             (
-                crate::json!({"hostNetwork": true, "hostIPC": true}),
+                apimachinery::json!({"hostNetwork": true, "hostIPC": true}),
                 "host namespaces: hostNetwork=true, hostIPC=true",
             ),
             (
-                crate::json!({"volumes": [{"name": "h", "hostPath": {"path": "/"}}]}),
+                apimachinery::json!({"volumes": [{"name": "h", "hostPath": {"path": "/"}}]}),
                 "hostPath volumes: volume \"h\"",
             ),
             (
-                crate::json!({"containers": [{"name": "a", "ports": [{"hostPort": 80}]}]}),
+                apimachinery::json!({"containers": [{"name": "a", "ports": [{"hostPort": 80}]}]}),
                 "hostPort: container \"a\" uses hostPort 80",
             ),
             (
-                crate::json!({"containers": [
+                apimachinery::json!({"containers": [
                 {"name": "a", "securityContext": {"privileged": true}},
                 {"name": "b", "securityContext": {"privileged": true}}]}),
                 "privileged: containers \"a\", \"b\" must not set securityContext.privileged=true",
             ),
             (
-                crate::json!({"containers": [{"name": "a", "securityContext": {"capabilities": {"add": ["X"]}}}]}),
+                apimachinery::json!({"containers": [{"name": "a", "securityContext": {"capabilities": {"add": ["X"]}}}]}),
                 "non-default capabilities: container \"a\" must not include \"X\" in securityContext.capabilities.add",
             ),
             (
-                crate::json!({"securityContext": {"seccompProfile": {"type": "Unconfined"}}}),
+                apimachinery::json!({"securityContext": {"seccompProfile": {"type": "Unconfined"}}}),
                 "seccompProfile: pod must not set securityContext.seccompProfile.type to \"Unconfined\"",
             ),
             (
-                crate::json!({"securityContext": {"sysctls": [{"name": "kernel.msgmax"}]}}),
+                apimachinery::json!({"securityContext": {"sysctls": [{"name": "kernel.msgmax"}]}}),
                 "forbidden sysctls: kernel.msgmax",
             ),
         ];
         for (spec, wanted) in cases {
             assert_eq!(found(Level::Baseline, spec), [wanted]);
         }
-        assert!(found(Level::Privileged, crate::json!({"hostPID": true})).is_empty());
+        assert!(found(Level::Privileged, apimachinery::json!({"hostPID": true})).is_empty());
     }
     /// Each case: the level, a spec, the last version that judges it one way, and what it says then and later.
     #[test]
@@ -607,16 +607,15 @@ mod tests {
             violations(level, minor, &Value::Null, spec).iter().map(|v| v.reason).collect()
         };
         let sysctl =
-            crate::json!({"securityContext": {"sysctls": [{"name": "net.ipv4.tcp_rmem"}]}});
-        let probe = crate::json!({"containers": [
+            apimachinery::json!({"securityContext": {"sysctls": [{"name": "net.ipv4.tcp_rmem"}]}});
+        let probe = apimachinery::json!({"containers": [
             {"name": "a", "livenessProbe": {"httpGet": {"host": "10.0.0.1"}}}]});
-        let engine =
-            crate::json!({"securityContext": {"seLinuxOptions": {"type": "container_engine_t"}}});
-        let bare = crate::json!({"securityContext": {"runAsNonRoot": true, "runAsUser": 0},
+        let engine = apimachinery::json!({"securityContext": {"seLinuxOptions": {"type": "container_engine_t"}}});
+        let bare = apimachinery::json!({"securityContext": {"runAsNonRoot": true, "runAsUser": 0},
             "containers": [{"name": "a", "securityContext": {"allowPrivilegeEscalation": false}}]});
-        let added = crate::json!({"securityContext": {"runAsNonRoot": true}, "containers": [{"name": "a",
+        let added = apimachinery::json!({"securityContext": {"runAsNonRoot": true}, "containers": [{"name": "a",
             "securityContext": {"allowPrivilegeEscalation": false, "capabilities": {"add": ["X"]}}}]});
-        let windows = crate::json!({"os": {"name": "windows"}, "securityContext": {"runAsNonRoot": true},
+        let windows = apimachinery::json!({"os": {"name": "windows"}, "securityContext": {"runAsNonRoot": true},
             "containers": [{"name": "a"}]});
         let cases: [(_, _, _, &[&str], &[&str]); 8] = [
             (Level::Baseline, &sysctl, 31, &["forbidden sysctls"], &[]),
@@ -679,7 +678,7 @@ mod tests {
 
     #[test]
     fn profiles_were_annotations_before_1_19() {
-        let notes = crate::json!({"annotations": {"seccomp.security.alpha.kubernetes.io/pod": "unconfined"}});
+        let notes = apimachinery::json!({"annotations": {"seccomp.security.alpha.kubernetes.io/pod": "unconfined"}});
         let old = violations(Level::Baseline, 18, &notes, &Value::Null);
         assert_eq!(old[0].detail, "seccomp.security.alpha.kubernetes.io/pod=\"unconfined\"");
         assert!(violations(Level::Baseline, 19, &notes, &Value::Null).is_empty());

@@ -4,9 +4,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::meta;
-use crate::object::Value;
-use crate::quantity::Quantity;
+use apimachinery::meta;
+use apimachinery::quantity::Quantity;
+use apimachinery::value::Value;
 
 /// Amounts by resource name.
 pub type Usage = BTreeMap<String, Quantity>;
@@ -190,7 +190,7 @@ pub fn covers(quota: &Value, plural: &str, object: &Value) -> bool {
 fn in_scope(scope: &str, plural: &str, object: &Value, selector: &Value) -> bool {
     let spec = &object["spec"];
     let pod = plural == "pods";
-    let best_effort = || crate::rules::pod::qos_class(spec) == "BestEffort";
+    let best_effort = || crate::validation::core::pod::qos_class(spec) == "BestEffort";
     let deadline = spec["activeDeadlineSeconds"].as_int().is_some_and(|s| s >= 0);
     match scope {
         "Terminating" => pod && deadline,
@@ -272,27 +272,27 @@ mod tests {
             (
                 "",
                 "pods",
-                crate::json!({"spec": {"containers": [
+                apimachinery::json!({"spec": {"containers": [
                 {"resources": {"requests": {"cpu": "1", "x.com/y": "2"}, "limits": {"cpu": "2"}}}]}}),
                 "count/pods=1,cpu=1,limits.cpu=2,pods=1,requests.cpu=1,requests.x.com/y=2",
             ),
-            ("", "pods", crate::json!({"status": {"phase": "Failed"}}), "count/pods=1"),
+            ("", "pods", apimachinery::json!({"status": {"phase": "Failed"}}), "count/pods=1"),
             (
                 "",
                 "services",
-                crate::json!({"spec": {"type": "LoadBalancer", "ports": [{}, {}]}}),
+                apimachinery::json!({"spec": {"type": "LoadBalancer", "ports": [{}, {}]}}),
                 "count/services=1,services=1,services.loadbalancers=1,services.nodeports=2",
             ),
             (
                 "",
                 "persistentvolumeclaims",
-                crate::json!({"spec": {"storageClassName": "c",
+                apimachinery::json!({"spec": {"storageClassName": "c",
                 "resources": {"requests": {"storage": "1Gi"}}}}),
                 "c.storageclass.storage.k8s.io/persistentvolumeclaims=1,\
                  c.storageclass.storage.k8s.io/requests.storage=1Gi,\
                  count/persistentvolumeclaims=1,persistentvolumeclaims=1,requests.storage=1Gi",
             ),
-            ("apps", "deployments", crate::json!({}), "count/deployments.apps=1"),
+            ("apps", "deployments", apimachinery::json!({}), "count/deployments.apps=1"),
         ];
         for (group, plural, object, wanted) in cases {
             assert_eq!(shown(&usage(group, plural, &object)), wanted);
@@ -301,7 +301,7 @@ mod tests {
 
     #[test]
     fn a_pod_asks_for_its_containers_or_for_what_starting_takes() {
-        let spec = crate::json!({
+        let spec = apimachinery::json!({
             "containers": [{"resources": {"requests": {"cpu": "1"}}}, {"resources": {"requests": {"cpu": "500m"}}}],
             "initContainers": [{"restartPolicy": "Always", "resources": {"requests": {"cpu": "100m"}}},
                 {"resources": {"requests": {"cpu": "3"}}}],
@@ -326,13 +326,13 @@ mod tests {
 
     #[test]
     fn scopes_tell_pods_apart() {
-        let pod = crate::json!({"spec": {"activeDeadlineSeconds": 5, "priorityClassName": "high", "containers": [{}]}});
+        let pod = apimachinery::json!({"spec": {"activeDeadlineSeconds": 5, "priorityClassName": "high", "containers": [{}]}});
         let cases = [
-            (crate::json!({"spec": {}}), true),
-            (crate::json!({"spec": {"scopes": ["Terminating", "BestEffort"]}}), true),
-            (crate::json!({"spec": {"scopes": ["NotTerminating"]}}), false),
+            (apimachinery::json!({"spec": {}}), true),
+            (apimachinery::json!({"spec": {"scopes": ["Terminating", "BestEffort"]}}), true),
+            (apimachinery::json!({"spec": {"scopes": ["NotTerminating"]}}), false),
             (
-                crate::json!({"spec": {"scopeSelector": {"matchExpressions":
+                apimachinery::json!({"spec": {"scopeSelector": {"matchExpressions":
                 [{"scopeName": "PriorityClass", "operator": "In", "values": ["low"]}]}}}),
                 false,
             ),
@@ -340,20 +340,19 @@ mod tests {
         for (quota, wanted) in cases {
             assert_eq!(covers(&quota, "pods", &pod), wanted, "{quota}");
         }
-        let hard = crate::json!({"cpu": "1", "limits.memory": "1", "pods": "1"});
-        let spec =
-            crate::json!({"containers": [{"name": "c", "resources": {"requests": {"cpu": "1"}}}]});
+        let hard = apimachinery::json!({"cpu": "1", "limits.memory": "1", "pods": "1"});
+        let spec = apimachinery::json!({"containers": [{"name": "c", "resources": {"requests": {"cpu": "1"}}}]});
         assert_eq!(unsaid(&hard, &spec).as_deref(), Some("must specify limits.memory for: c"));
     }
 
     #[test]
     fn a_claim_counts_for_the_class_that_it_has_and_the_one_that_it_wants() {
-        let claim = crate::json!({"spec": {"volumeAttributesClassName": "b"}, "status": {"currentVolumeAttributesClassName": "a"}});
+        let claim = apimachinery::json!({"spec": {"volumeAttributesClassName": "b"}, "status": {"currentVolumeAttributesClassName": "a"}});
         let counts = |selector| {
             in_scope("VolumeAttributesClass", "persistentvolumeclaims", &claim, &selector)
         };
-        assert!(counts(crate::json!({"operator": "In", "values": ["a"]})));
-        assert!(counts(crate::json!({"operator": "In", "values": ["b"]})));
-        assert!(!counts(crate::json!({"operator": "DoesNotExist"})));
+        assert!(counts(apimachinery::json!({"operator": "In", "values": ["a"]})));
+        assert!(counts(apimachinery::json!({"operator": "In", "values": ["b"]})));
+        assert!(!counts(apimachinery::json!({"operator": "DoesNotExist"})));
     }
 }

@@ -3,11 +3,11 @@
 use std::collections::HashSet;
 
 use crate::catalog::{Generation, Resource};
-use crate::meta;
-use crate::object::{Map, Value};
-use crate::quantity::Quantity;
-use crate::schema::Shape;
-use crate::time::{self, Timestamp};
+use apimachinery::meta;
+use apimachinery::quantity::Quantity;
+use apimachinery::schema::Shape;
+use apimachinery::time::{self, Timestamp};
+use apimachinery::value::{Map, Value};
 
 pub(crate) mod service;
 
@@ -29,7 +29,7 @@ pub struct Birth<'a> {
 pub fn prepare_for_create(object: &mut Value, resource: &Resource, birth: Birth<'_>) {
     let generated = meta::name(object).is_empty() && !meta::generate_name(object).is_empty();
     if generated {
-        let name = crate::name::generate(meta::generate_name(object), birth.random);
+        let name = apimachinery::names::generate(meta::generate_name(object), birth.random);
         meta::set(object, "name", name);
     }
     for field in ["selfLink", "deletionTimestamp", "deletionGracePeriodSeconds", "resourceVersion"]
@@ -227,11 +227,11 @@ fn desired_differs(new: &Value, old: &Value, resource: &Resource) -> bool {
 /// What single kinds do when they are created or changed.
 pub(crate) mod kinds {
     use super::*;
-    use crate::defaults::kinds::TEMPLATE_GENERATION;
+    use apimachinery::meta::TEMPLATE_GENERATION;
 
     /// Namespaces wait for their content before they go.
     pub(crate) fn namespace_create(v: &mut Value) {
-        v.set("status", crate::json!({"phase": "Active"}));
+        v.set("status", apimachinery::json!({"phase": "Active"}));
         let name = meta::name(v).to_owned();
         v.set_at(&["metadata", "labels", "kubernetes.io/metadata.name"], name);
         let list = v["spec"]["finalizers"].items();
@@ -260,7 +260,7 @@ pub(crate) mod kinds {
                 let own = term[keys].items().iter().map(Value::text);
                 let own = own.filter_map(|key| Some((key.to_owned(), label(key)?.clone())));
                 let more = own.map(|(key, value)| {
-                    crate::json!({"key": key, "operator": operator, "values": [value]})
+                    apimachinery::json!({"key": key, "operator": operator, "values": [value]})
                 });
                 let more: Vec<Value> = more.collect();
                 if more.is_empty() || term["labelSelector"].is_null() {
@@ -289,12 +289,12 @@ pub(crate) mod kinds {
         if ["affinity", "topologySpreadConstraints"].iter().any(|key| v["spec"].has(key)) {
             own_labels(v);
         }
-        let class = crate::rules::pod::qos_class(&v["spec"]);
-        v.set("status", crate::json!({"phase": "Pending", "qosClass": class}));
+        let class = crate::validation::core::pod::qos_class(&v["spec"]);
+        v.set("status", apimachinery::json!({"phase": "Pending", "qosClass": class}));
         if !v["spec"]["schedulingGates"].is_empty() {
             v.set_at(
                 &["status", "conditions"],
-                crate::json!([{"type": "PodScheduled", "status": "False", "reason": "SchedulingGated",
+                apimachinery::json!([{"type": "PodScheduled", "status": "False", "reason": "SchedulingGated",
                     "message": "Scheduling is blocked due to non-empty scheduling gates",
                     "lastTransitionTime": (v["metadata"]["creationTimestamp"].clone())}]),
             );
@@ -304,7 +304,7 @@ pub(crate) mod kinds {
     /// Secrets that an account may use are known by their names.
     pub(crate) fn account_create(v: &mut Value) {
         for secret in v.get_mut("secrets").map(Value::items_mut).unwrap_or_default() {
-            *secret = crate::json!({"name": secret["name"].clone()});
+            *secret = apimachinery::json!({"name": secret["name"].clone()});
         }
     }
 
@@ -360,7 +360,7 @@ pub(crate) mod kinds {
 
     /// Volumes and claims wait to be bound.
     pub(crate) fn pending(v: &mut Value) {
-        v.set("status", crate::json!({"phase": "Pending"}));
+        v.set("status", apimachinery::json!({"phase": "Pending"}));
     }
 
     /// A claim waits to be bound; what it is made of is said in both fields that there are for it (KEP-1495).
@@ -430,15 +430,15 @@ mod tests {
 
     #[test]
     fn selectors_name_the_pods_own_values() {
-        let term = crate::json!({"topologyKey": "z", "labelSelector": {"matchLabels": {"a": "b"}},
+        let term = apimachinery::json!({"topologyKey": "z", "labelSelector": {"matchLabels": {"a": "b"}},
             "matchLabelKeys": ["v", "absent"], "mismatchLabelKeys": ["w"]});
-        let all = crate::json!({"topologyKey": "z", "matchLabelKeys": ["v"]});
-        let mut pod = crate::json!({"metadata": {"labels": {"v": "1", "w": "2"}}, "spec": {
+        let all = apimachinery::json!({"topologyKey": "z", "matchLabelKeys": ["v"]});
+        let mut pod = apimachinery::json!({"metadata": {"labels": {"v": "1", "w": "2"}}, "spec": {
             "topologySpreadConstraints": [term.clone(), all.clone()],
             "affinity": {"podAffinity": {
                 "preferredDuringSchedulingIgnoredDuringExecution": [{"podAffinityTerm": term}]}}}});
         kinds::pod_create(&mut pod);
-        let wanted = crate::json!([{"key": "v", "operator": "In", "values": ["1"]},
+        let wanted = apimachinery::json!([{"key": "v", "operator": "In", "values": ["1"]},
             {"key": "w", "operator": "NotIn", "values": ["2"]}]);
         let spread = pod["spec"]["topologySpreadConstraints"].items();
         assert_eq!(spread[0]["labelSelector"]["matchExpressions"], wanted);
@@ -456,13 +456,14 @@ mod tests {
             claim.set_at(&["status", "devices"], devices);
             claim
         };
-        let both = crate::json!([{"driver": "d", "device": "a"}, {"driver": "d", "device": "b"}]);
+        let both =
+            apimachinery::json!([{"driver": "d", "device": "a"}, {"driver": "d", "device": "b"}]);
         let old = claim(both.clone(), both.clone());
-        let one = crate::json!([{"driver": "d", "device": "b"}]);
+        let one = apimachinery::json!([{"driver": "d", "device": "b"}]);
         let mut less = claim(one.clone(), both.clone());
         forget_given_back(&mut less, &old);
         assert_eq!(less["status"]["devices"], one);
-        let mut none = crate::json!({"status": {}});
+        let mut none = apimachinery::json!({"status": {}});
         none.set_at(&["status", "devices"], both);
         forget_given_back(&mut none, &old);
         assert!(none["status"]["devices"].is_null());
@@ -470,8 +471,8 @@ mod tests {
 
     #[test]
     fn oversized_label_value_is_not_copied_into_selectors() {
-        let term = crate::json!({"labelSelector": {}, "matchLabelKeys": ["v", "v"]});
-        let mut pod = crate::json!({"spec": {"topologySpreadConstraints": [term.clone()]}});
+        let term = apimachinery::json!({"labelSelector": {}, "matchLabelKeys": ["v", "v"]});
+        let mut pod = apimachinery::json!({"spec": {"topologySpreadConstraints": [term.clone()]}});
         pod.set_at(&["metadata", "labels", "v"], "x".repeat(1000));
 
         kinds::pod_create(&mut pod);

@@ -27,12 +27,12 @@ use http_body_util::BodyExt as _;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
-#[path = "load_api/link.rs"]
-mod link;
+#[path = "load_api/connection.rs"]
+mod connection;
 #[path = "load_api/objects.rs"]
 mod objects;
 
-use link::{Links, Target};
+use connection::{Links, Target};
 use objects::{Kind, NAMESPACE};
 
 /// How long a server may take to start.

@@ -2,28 +2,21 @@
 //! refuse it.
 
 use api::catalog::Resource;
-use api::error::ApiError;
-use api::object::Value;
+use apimachinery::error::ApiError;
+use apimachinery::value::Value;
 
 use crate::registry::{Api, decode};
 use crate::request::{Action, Request};
+use plugins::{
+    certificates, classes, cluster_dns, dra, limit_ranger, namespace_lifecycle, node_restriction,
+    pod_security, pods, rbac_escalation, service_account,
+};
 
-mod certificates;
 mod chain;
-mod classes;
-mod cluster_dns;
-mod devices;
-pub(crate) mod lifecycle;
-mod limits;
-pub(crate) mod node_restriction;
-mod pod_security;
-mod pods;
-mod policies;
-pub(crate) mod quota;
-mod rbac;
-mod scene;
-mod service_account;
-mod webhooks;
+mod matching;
+pub(crate) mod plugins;
+mod policy;
+mod webhook;
 
 /// By what admission and authorization judge requests, as the cache has it: whole groups, and resources of others.
 const JUDGING: &[(&str, Option<&str>)] = &[
@@ -80,8 +73,8 @@ impl Review<'_> {
 
     /// 403 in the words of admission.
     fn forbidden(&self, message: impl Into<String>) -> ApiError {
-        let name = match api::meta::name(self.object) {
-            "" => api::meta::generate_name(self.object),
+        let name = match apimachinery::meta::name(self.object) {
+            "" => apimachinery::meta::generate_name(self.object),
             name => name,
         };
         ApiError::Forbidden {
@@ -131,15 +124,15 @@ pub(crate) async fn sent(
     if chain.run(review).await? {
         chain.again(review).await?;
     }
-    policies::validate(review).await?;
-    webhooks::validate(review).await
+    policy::validate(review).await?;
+    webhook::validate(review).await
 }
 
 /// Runs the plugins that may change the object.
 async fn built_in(review: &mut Review<'_>) -> Result<(), ApiError> {
-    lifecycle::admit(review).await?;
+    namespace_lifecycle::admit(review).await?;
     node_restriction::admit(review)?;
-    limits::mutate(review);
+    limit_ranger::mutate(review);
     service_account::mutate(review).await?;
     pods::taint_new_nodes(review);
     let names = |class| review.object["spec"].has(class);
@@ -162,15 +155,15 @@ async fn built_in(review: &mut Review<'_>) -> Result<(), ApiError> {
 /// The first refusal.
 pub(crate) async fn validate(review: &mut Review<'_>) -> Result<(), ApiError> {
     if review.deletes() {
-        lifecycle::admit_deletion(review)?;
+        namespace_lifecycle::admit_deletion(review)?;
         pods::keep_system_priorities(review)?;
         node_restriction::admit(review)?;
         // Whoever may change objects hears of deletions, too.
         chain::Chain::default().run(review).await?;
-        policies::validate(review).await?;
-        return webhooks::validate(review).await;
+        policy::validate(review).await?;
+        return webhook::validate(review).await;
     }
-    limits::validate(review)?;
+    limit_ranger::validate(review)?;
     pod_security::validate(review)?;
     pods::one_default_priority(review)?;
     classes::validate_resize(review)?;
@@ -178,9 +171,9 @@ pub(crate) async fn validate(review: &mut Review<'_>) -> Result<(), ApiError> {
     classes::validate_runtime(review)?;
     certificates::validate(review)?;
     cluster_dns::validate(review).await?;
-    devices::validate(review)?;
-    rbac::validate(review)?;
-    policies::author_reads_params(review).await?;
-    policies::validate(review).await?;
-    webhooks::validate(review).await
+    dra::validate(review)?;
+    rbac_escalation::validate(review)?;
+    policy::author_reads_params(review).await?;
+    policy::validate(review).await?;
+    webhook::validate(review).await
 }

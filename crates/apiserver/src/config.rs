@@ -1,6 +1,6 @@
 //! Settings of the API server.
 
-use daemon::tls::TlsFiles;
+use daemon::net::tls::TlsFiles;
 use serde::{Deserialize, Serialize};
 
 /// Settings of `ironclad-apiserver`.
@@ -90,7 +90,7 @@ impl Default for TokenConfig {
 
 impl daemon::Config for Config {
     fn check(&mut self) -> anyhow::Result<()> {
-        crate::hooks::service::Network::parse(&self.service_cidr, &self.node_ports)?;
+        crate::registry::resources::service::Network::parse(&self.service_cidr, &self.node_ports)?;
         anyhow::ensure!(
             self.listen.parse::<std::net::SocketAddr>().is_ok(),
             "listen: {:?} is no address and port like 0.0.0.0:6443",

@@ -21,31 +21,26 @@ use tonic::body::Body;
 use tower::ServiceExt as _;
 
 mod admission;
-mod aggregate;
-mod bootstrap;
+mod authentication;
+mod authorization;
 mod config;
-mod custom;
-mod flow;
-mod grpc;
-mod hooks;
-mod http;
-mod layers;
-mod metrics;
-mod nodes;
+mod controllers;
+mod egress;
+mod endpoints;
 #[doc(hidden)]
-pub mod outside;
-mod presence;
+pub mod fuzzing;
+mod metrics;
 mod registry;
 mod request;
-mod services;
-mod serving_names;
 mod storage;
-mod webhook;
 
 pub use config::{Config, StoreConfig, TokenConfig};
-pub use nodes::LocalAgents;
+pub use egress::node_client::LocalAgents;
 
-use registry::Api;
+use controllers::{bootstrap, crd, endpoint_reconciler, flow_schema_status, serving_names};
+use egress::node_client;
+use endpoints::{aggregator, grpc, rest};
+use registry::{Api, resources};
 
 /// A running API server, to be served on sockets and called in memory.
 #[derive(Clone)]
@@ -67,9 +62,9 @@ impl std::fmt::Debug for Server {
 /// When the configuration cannot be used or the store cannot be reached.
 pub async fn run(config: Config, ctx: Context) -> anyhow::Result<()> {
     let tls = config.store.tls.client()?;
-    let store = daemon::channel::connect(&config.store.endpoints, tls.as_ref())?;
-    let listener = daemon::serve::bind(&config.listen, true).await?;
-    ctx.tasks.blocking(daemon::tls::prepare_random);
+    let store = daemon::net::channel::connect(&config.store.endpoints, tls.as_ref())?;
+    let listener = daemon::net::server::bind(&config.listen, true).await?;
+    ctx.tasks.blocking(daemon::net::tls::prepare_random);
     let server = open(&config, store, &LocalAgents::default(), &ctx).await?;
     ctx.health.started();
     server.serve(&config, listener).await
@@ -100,12 +95,17 @@ async fn connect(
     let etcd = storage::etcd::Etcd::new(store.clone(), ctx);
     let mut prefixes: Vec<String> =
         catalog.all().iter().filter(|r| r.stored).map(|r| r.storage_prefix.to_string()).collect();
-    prefixes.extend(["ironclad".into(), presence::SHELF.into()]);
-    let cache = Arc::new(storage::cache::Cache::new(prefixes));
+    prefixes.extend(["ironclad".into(), endpoint_reconciler::SHELF.into()]);
+    let cache = Arc::new(storage::cacher::Cache::new(prefixes));
     let (loaded, is_loaded) = oneshot::channel();
-    let newest = storage::feed::Newest::new(etcd.clone());
-    let follow =
-        storage::feed::follow(etcd.clone(), cache.clone(), newest.clone(), loaded, ctx.clone());
+    let newest = storage::cacher::reflector::Newest::new(etcd.clone());
+    let follow = storage::cacher::reflector::follow(
+        etcd.clone(),
+        cache.clone(),
+        newest.clone(),
+        loaded,
+        ctx.clone(),
+    );
     ctx.tasks.part("watch cache", follow);
     is_loaded.await.context("the watch cache was not filled")?;
     let key = std::fs::read_to_string(&config.tokens.key)
@@ -118,21 +118,21 @@ async fn connect(
                 .with_context(|| format!("tokens.file: read {file:?}"))?,
         )?,
     };
-    let authenticator = layers::authenticate::Authenticator {
+    let authenticator = authentication::Authenticator {
         cache: cache.clone(),
         audiences: vec![config.tokens.issuer.clone()],
         signer,
         tokens,
-        uses: layers::legacy::Uses::default(),
+        uses: controllers::legacy_token_tracking::Uses::default(),
         clock: ctx.clock.clone(),
     };
     let api = Arc::new(Api {
         catalog: ArcSwap::from_pointee(catalog),
         defined: tokio::sync::watch::Sender::new(0),
-        authorizer: Arc::new(layers::authorize::Authorizer::new(cache.clone())),
+        authorizer: Arc::new(authorization::Authorizer::new(cache.clone())),
         authenticator,
-        network: hooks::service::Network::parse(&config.service_cidr, &config.node_ports)?,
-        nodes: nodes::Nodes::new(cache.clone(), config.node.client()?, local),
+        network: resources::service::Network::parse(&config.service_cidr, &config.node_ports)?,
+        nodes: node_client::Nodes::new(cache.clone(), config.node.client()?, local),
         newest,
         cache,
         etcd,
@@ -141,22 +141,22 @@ async fn connect(
         claim_turns: registry::create::Turns::default(),
         object_turns: registry::create::Turns::default(),
         metrics: metrics::Metrics::new(&ctx.metrics),
-        bodies: http::Bodies::default(),
-        chunks: http::Chunks::default(),
-        documents: registry::documents::Documents::default(),
-        readings: registry::usage::Readings::default(),
-        aggregate: aggregate::Aggregate::default(),
+        bodies: rest::Bodies::default(),
+        chunks: rest::Chunks::default(),
+        documents: endpoints::discovery::cache::Documents::default(),
+        readings: registry::resources::resource_metrics::Readings::default(),
+        aggregate: aggregator::Aggregate::default(),
     });
     bootstrap::create(&api, advertised(config)?, ctx).await.context("create the first objects")?;
     serving_names::start(&api, config, advertised(config)?.ip(), store, ctx)?;
-    custom::start(&api, ctx);
-    aggregate::start(&api, ctx, client_authority(config)?);
+    crd::start(&api, ctx);
+    aggregator::start(&api, ctx, client_authority(config)?);
     if config.store.compaction_interval_s > 0 {
         let every = Duration::from_secs(config.store.compaction_interval_s);
         ctx.tasks.job(storage::compact::run(api.etcd.clone(), every, ctx.clone()));
     }
-    flow::start(&api, ctx);
-    layers::legacy::start(&api, ctx);
+    flow_schema_status::start(&api, ctx);
+    controllers::legacy_token_tracking::start(&api, ctx);
     ctx.health.ready("etcd");
     let routes = routes(&api, ctx).await;
     Ok(Server { api, ctx: ctx.clone(), routes })
@@ -179,7 +179,7 @@ async fn routes(api: &Arc<Api>, ctx: &Context) -> tonic::service::Routes {
     let images = wire::apiserver::images_server::ImagesServer::new(service.clone());
     let objects = wire::apiserver::objects_server::ObjectsServer::new(service);
     reporter.set_serving::<wire::apiserver::objects_server::ObjectsServer<grpc::Service>>().await;
-    let placement = grpc::placement::Service::new(api.clone(), ctx.clone());
+    let placement = grpc::explain::Service::new(api.clone(), ctx.clone());
     let placement = wire::apiserver::placement_server::PlacementServer::new(placement);
     let routes = tonic::service::Routes::new(objects).add_service(node).add_service(images);
     routes.add_service(placement).add_service(reflection).add_service(health).prepare()
@@ -229,13 +229,13 @@ impl Server {
         let service = tower::service_fn(move |request: ::http::Request<hyper::body::Incoming>| {
             Box::pin(front(server.clone(), request.map(Body::new)))
         });
-        daemon::serve::serve(listener, Some(tls.config()?), service, ctx).await
+        daemon::net::server::serve(listener, Some(tls.config()?), service, ctx).await
     }
 
     /// A channel to the gRPC API in memory, for a component that is `user`.
     #[must_use]
     pub fn channel(&self, user: auth::User) -> Channel {
-        daemon::channel::in_memory(self.routes.clone(), Arc::new(user))
+        daemon::net::channel::in_memory(self.routes.clone(), Arc::new(user))
     }
 }
 
@@ -250,7 +250,7 @@ async fn front(
         .get(::http::header::CONTENT_TYPE)
         .is_some_and(|v| v.as_bytes().starts_with(b"application/grpc"));
     if !grpc {
-        return http::serve(api, ctx, request).await;
+        return rest::serve(api, ctx, request).await;
     }
     let (mut parts, body) = request.into_parts();
     match api.authenticator.user(&parts) {

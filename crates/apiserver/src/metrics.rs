@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use api::schema::Str;
+use apimachinery::schema::Str;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;

@@ -6,36 +6,35 @@
 use std::sync::Arc;
 
 use api::catalog::{Catalog, Resource};
-use api::error::ApiError;
+use apimachinery::error::ApiError;
 use arc_swap::ArcSwap;
 use auth::User;
 use daemon::Clock;
 use futures::TryFutureExt as _;
 use futures::future::BoxFuture;
 
-use crate::hooks;
-use crate::layers::authenticate::Authenticator;
-use crate::layers::authorize::Authorizer;
-use crate::layers::rbac::Attributes;
-use crate::nodes::Nodes;
+use crate::authentication::Authenticator;
+use crate::authorization::Authorizer;
+use crate::authorization::rbac::Attributes;
+use crate::egress::node_client::Nodes;
+use crate::endpoints::discovery::cache;
 use crate::request::{Action, OWN, Outcome, Request, Warnings};
-use crate::storage::cache::{Cache, Shelf};
-use crate::storage::entry::Entry;
+use crate::storage::cacher::entry::Entry;
+use crate::storage::cacher::reflector::Newest;
+use crate::storage::cacher::{Cache, Shelf};
 use crate::storage::etcd::{Etcd, StoreError};
-use crate::storage::feed::Newest;
 use crate::storage::keys;
+use resources::resource_metrics;
 
 pub(crate) mod commit;
+pub(crate) mod conversion;
 pub(crate) mod create;
 pub(crate) mod decode;
 pub(crate) mod delete;
-pub(crate) mod documents;
-mod evict;
-pub(crate) mod forms;
 pub(crate) mod list;
+pub(crate) mod resources;
 pub(crate) mod subresource;
 pub(crate) mod update;
-pub(crate) mod usage;
 pub(crate) mod watch;
 
 /// The registry and all it stands on.
@@ -49,7 +48,7 @@ pub(crate) struct Api {
     pub(crate) newest: Newest,
     pub(crate) authorizer: Arc<Authorizer>,
     pub(crate) authenticator: Authenticator,
-    pub(crate) network: hooks::service::Network,
+    pub(crate) network: resources::service::Network,
     pub(crate) nodes: Nodes,
     pub(crate) clock: Clock,
     pub(crate) leases: commit::Leases,
@@ -57,11 +56,11 @@ pub(crate) struct Api {
     pub(crate) claim_turns: create::Turns,
     pub(crate) object_turns: create::Turns,
     pub(crate) metrics: crate::metrics::Metrics,
-    pub(crate) bodies: crate::http::Bodies,
-    pub(crate) chunks: crate::http::Chunks,
-    pub(crate) documents: documents::Documents,
-    pub(crate) readings: usage::Readings,
-    pub(crate) aggregate: crate::aggregate::Aggregate,
+    pub(crate) bodies: crate::endpoints::rest::Bodies,
+    pub(crate) chunks: crate::endpoints::rest::Chunks,
+    pub(crate) documents: cache::Documents,
+    pub(crate) readings: resource_metrics::Readings,
+    pub(crate) aggregate: crate::endpoints::aggregator::Aggregate,
 }
 
 /// The store's failure as the client hears of it.
@@ -201,11 +200,13 @@ impl Api {
         match &request.action {
             _ if !request.subresource.is_empty() => Box::pin(self.subresource(request)),
             action if !takes(action.verb()) => Box::pin(async { Err(ApiError::MethodNotAllowed) }),
-            _ if !resource.stored && resource.group == usage::GROUP => Box::pin(self.used(request)),
+            _ if !resource.stored && resource.group == resource_metrics::GROUP => {
+                Box::pin(self.used(request))
+            }
             _ if !resource.stored && resource.plural == "bindings" => {
                 Box::pin(self.bind_request(request))
             }
-            _ if !resource.stored => Box::pin(hooks::review::answer(self, request)),
+            _ if !resource.stored => Box::pin(resources::reviews::answer(self, request)),
             Action::Get { version } => Box::pin(self.read(request, version)),
             Action::List(options) => Box::pin(self.list(request, options).map_ok(Outcome::List)),
             Action::Watch(options) => Box::pin(self.watch(request, options)),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::catalog::Resource;
-use api::object::Value;
+use apimachinery::value::Value;
 use auth::User;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -168,7 +168,7 @@ pub(crate) struct Object {
 #[derive(Debug)]
 pub(crate) struct List {
     pub(crate) revision: i64,
-    pub(crate) items: Vec<Arc<crate::storage::entry::Entry>>,
+    pub(crate) items: Vec<Arc<crate::storage::cacher::entry::Entry>>,
     pub(crate) continue_token: String,
     pub(crate) remaining: Option<i64>,
 }

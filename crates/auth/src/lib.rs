@@ -6,13 +6,13 @@
 //! tokens by which machines join, and [`pin`] the way in which they know the cluster. Nothing here decides what a user may do.
 
 pub mod bootstrap;
-pub mod cluster;
+pub mod cert_dir;
+pub mod csr;
 pub mod identity;
 pub mod node_component;
-pub mod pin;
 pub mod pki;
 pub mod previous_certificate;
-pub mod request;
+pub mod pubkey_pin;
 pub mod serving_names;
 pub mod token;
 

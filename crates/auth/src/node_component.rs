@@ -55,8 +55,8 @@ pub fn is_legacy_certificate(der: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::csr::{CertificateRequest, make};
     use crate::pki::{Authority, LEAF_LIFE, Subject, der};
-    use crate::request::{CertificateRequest, make};
 
     const NOW: i64 = 1_790_000_000;
 

@@ -7,24 +7,21 @@ use std::time::Duration;
 use anyhow::Context as _;
 use apiserver::{LocalAgents, Server};
 use auth::User;
-use auth::cluster::{API_HOSTS, Cluster};
+use auth::cert_dir::{API_HOSTS, Cluster};
 use auth::pki::Subject;
 use client::{Client, Patch};
-use daemon::tls::ServerTls;
+use daemon::net::tls::ServerTls;
 use daemon::{Backoff, Channel, Context};
 use k8s_openapi::api::core::v1::ConfigMap;
 use serde_json::json;
 
-use crate::address;
 use crate::board::Board;
 use crate::identity::{self, EmptyStore};
-use crate::kubeconfig;
 use crate::layout::Layout;
-use crate::members;
 use crate::node::{self, Hub, Inside, Node};
 use crate::process::supervise;
-use crate::servers;
 use crate::up::Args;
+use crate::{address, kubeconfig, members, servers};
 
 /// The clock may be set, or the machine sleep: a long wait looks at it so often.
 const CLOCK_PERIOD: Duration = Duration::from_secs(600);
@@ -54,7 +51,7 @@ pub(crate) async fn run(
     hosts.push(node::service_address(&args.service_cidr, node::API_OFFSET)?.to_string());
     pki.pair("apiserver", &Subject::client("kube-apiserver", None).serving(hosts), true)?;
     let config = api_config(args, layout, &own);
-    let listener = daemon::serve::bind(&config.listen, true).await?;
+    let listener = daemon::net::server::bind(&config.listen, true).await?;
 
     let empty_store = if args.accept_data_loss {
         identity::check_data_loss_is_acceptable(layout)?;
@@ -183,7 +180,7 @@ fn admin_user() -> User {
 
 fn api_config(args: &Args, layout: &Layout, own: &[IpAddr]) -> apiserver::Config {
     let file = |name: &str| layout.pki().join(name).display().to_string();
-    let tls = |name: &str| daemon::tls::TlsFiles {
+    let tls = |name: &str| daemon::net::tls::TlsFiles {
         ca: file("ca.crt"),
         cert: file(&format!("{name}.crt")),
         key: file(&format!("{name}.key")),
@@ -254,7 +251,7 @@ async fn store(
     ctx: &Context,
 ) -> anyhow::Result<Channel> {
     if let Some(endpoints) = &args.store_endpoints {
-        return daemon::channel::connect(endpoints, None);
+        return daemon::net::channel::connect(endpoints, None);
     }
     let mut config = match open {
         Some(own) => members::config(layout, own, initial, ctx)?,
@@ -265,7 +262,7 @@ async fn store(
     };
     config.accept_data_loss = args.accept_data_loss;
     let store = ::store::open(&config, ctx).await.context("open the store")?;
-    let channel = daemon::channel::in_memory(store.routes(), ());
+    let channel = daemon::net::channel::in_memory(store.routes(), ());
     if let Some(own) = open {
         ctx.tasks.job(crate::leave::record_members(store.clone(), layout.clone(), ctx.clone()));
         ::store::serve(&store, &config.client, ctx).await.context("open the store to others")?;

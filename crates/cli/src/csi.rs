@@ -12,11 +12,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use client::lease::{Election, lead};
-use client::queue::Queue;
-use client::transport::Object;
+use client::client::Object;
+use client::leader_election::{Election, lead};
+use client::workqueue::Queue;
 use client::{Cache, Client, Key, Recorder, Select};
-use daemon::tls::ClientTls;
+use daemon::net::tls::ClientTls;
 use daemon::{Backoff, Context};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, VolumeAttachment};
@@ -132,10 +132,10 @@ fn in_cluster(dir: &Path) -> anyhow::Result<(Client, String)> {
     };
     let (host, port) = (variable("KUBERNETES_SERVICE_HOST")?, variable("KUBERNETES_SERVICE_PORT")?);
     let server = SocketAddr::new(host.parse()?, port.parse()?);
-    daemon::tls::install_provider();
+    daemon::net::tls::install_provider();
     let tls = ClientTls { ca: read("ca.crt")?, identity: None, server_name: None };
-    let channel = daemon::channel::connect(&format!("https://{server}"), Some(&tls))?;
-    let channel = daemon::channel::bearing_file(channel, dir.join("token"));
+    let channel = daemon::net::channel::connect(&format!("https://{server}"), Some(&tls))?;
+    let channel = daemon::net::channel::bearing_file(channel, dir.join("token"));
     Ok((Client::new(channel, "ironclad-csi-controller"), read("namespace")?))
 }
 

@@ -3,8 +3,8 @@
 //! What belongs together is gathered here; [`page`] makes text of it, without I/O.
 
 use anyhow::bail;
-use api::object::Value;
-use client::transport::Scope;
+use apimachinery::value::Value;
+use client::client::Scope;
 use wire::apiserver::ResourceKind;
 
 use crate::target::{Session, Target, block, items, kind_of, parse, selector};
@@ -72,7 +72,7 @@ async fn describe(
     object: &Value,
 ) -> anyhow::Result<String> {
     let mut page = Page::new(daemon::Clock::system().now());
-    let namespace = api::meta::namespace(object).to_owned();
+    let namespace = apimachinery::meta::namespace(object).to_owned();
     let near = Scope { namespace, ..Scope::default() };
     match (row.kind.as_str(), row.resource.as_ref().map_or("", |r| r.group.as_str())) {
         ("Pod", "") => pod::pod(&mut page, object),
@@ -82,13 +82,13 @@ async fn describe(
             pod::deployment(&mut page, object, &sets);
         }
         ("Service", "") => {
-            let labels = format!("kubernetes.io/service-name={}", api::meta::name(object));
+            let labels = format!("kubernetes.io/service-name={}", apimachinery::meta::name(object));
             let scope = Scope { labels, ..near.clone() };
             let slices = session.list("endpointslices.discovery.k8s.io", &scope).await?;
             page::service(&mut page, object, &slices);
         }
         ("Node", "") => {
-            let fields = format!("spec.nodeName={}", api::meta::name(object));
+            let fields = format!("spec.nodeName={}", apimachinery::meta::name(object));
             let scope = Scope { fields, ..Scope::default() };
             let pods = session.list("pods", &scope).await?;
             page::node(&mut page, object, &pods);
@@ -96,15 +96,17 @@ async fn describe(
         _ => page::generic(&mut page, object),
     }
     if !args.no_events && row.kind != "Event" {
-        let (_, kind) = api::meta::type_meta(object);
-        let fields =
-            format!("involvedObject.kind={kind},involvedObject.name={}", api::meta::name(object));
+        let (_, kind) = apimachinery::meta::type_meta(object);
+        let fields = format!(
+            "involvedObject.kind={kind},involvedObject.name={}",
+            apimachinery::meta::name(object)
+        );
         let mut events = session.list("events", &Scope { fields, ..near }).await?;
-        let uid = api::meta::uid(object);
+        let uid = apimachinery::meta::uid(object);
         // A node's events carry its name in place of the uid.
         events.retain(|event| {
             let about = event.str_at(&["involvedObject", "uid"]).unwrap_or_default();
-            about.is_empty() || about == uid || about == api::meta::name(object)
+            about.is_empty() || about == uid || about == apimachinery::meta::name(object)
         });
         page.events(events);
     }

@@ -105,8 +105,8 @@ async fn run(args: &Common, command: Option<&Vec<String>>) -> anyhow::Result<Exi
         eprintln!("Unable to use a TTY - input is not a terminal or the right kind of file");
     }
     let start = Start {
-        namespace: api::meta::namespace(&pod).to_owned(),
-        pod: api::meta::name(&pod).to_owned(),
+        namespace: apimachinery::meta::namespace(&pod).to_owned(),
+        pod: apimachinery::meta::name(&pod).to_owned(),
         uid: String::new(),
         container: default_container(&pod, args.container.as_deref()),
         command: command.cloned().unwrap_or_default(),

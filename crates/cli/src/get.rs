@@ -1,8 +1,8 @@
 //! `ironclad get`: tables as the server shows them, or the objects themselves.
 
 use anyhow::bail;
-use api::object::{Map, Value};
-use client::transport::Scope;
+use apimachinery::value::{Map, Value};
+use client::client::Scope;
 use wire::apiserver::watch_event::Type;
 use wire::apiserver::{Object, ResourceKind};
 
@@ -187,7 +187,9 @@ fn list(items: Vec<Value>) -> Value {
 
 fn show(value: &Value, output: &Output) -> anyhow::Result<()> {
     match output {
-        Output::Yaml => crate::tell(&String::from_utf8_lossy(&api::codec::yaml::encode(value))),
+        Output::Yaml => {
+            crate::tell(&String::from_utf8_lossy(&apimachinery::codec::yaml::encode(value)))
+        }
         Output::Template(text) => crate::tell(&template(text, value)?),
         _ => {
             let mut out = Vec::new();
@@ -238,7 +240,7 @@ impl View<'_> {
         }
         if self.args.show_labels {
             let labels: Vec<String> = parse(object)
-                .map(|o| api::meta::labels(&o).map(|(k, v)| format!("{k}={v}")).collect())
+                .map(|o| apimachinery::meta::labels(&o).map(|(k, v)| format!("{k}={v}")).collect())
                 .unwrap_or_default();
             line.push(if labels.is_empty() { "<none>".to_owned() } else { labels.join(",") });
         }

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use auth::cluster::{Cluster, ClusterError};
+use auth::cert_dir::{Cluster, ClusterError};
 use bytes::Bytes;
 use daemon::{Backoff, Channel, Context, PermanentError};
 use wire::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -212,7 +212,7 @@ pub(crate) async fn verify(
             )))
         }
         (None, Some(stored_id)) => {
-            if let Err(error) = auth::cluster::write_file(&path, &format!("{stored_id}\n")) {
+            if let Err(error) = auth::cert_dir::write_file(&path, &format!("{stored_id}\n")) {
                 tracing::warn!(%error, "failed to record the cluster ID beside the PKI");
             }
             Ok(())

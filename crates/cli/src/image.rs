@@ -9,12 +9,12 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
 use client::Client;
-use client::transport::Scope;
+use client::client::Scope;
 use daemon::Channel;
 use flate2::read::GzDecoder;
 use futures::{StreamExt as _, TryStreamExt as _};
 use k8s_openapi::api::core::v1::Node;
-use node_agent::pod::login::login_of_file;
+use node_agent::images::credentials::login_of_file;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
@@ -177,7 +177,7 @@ async fn here(layout: &Layout) -> anyhow::Result<Channel> {
     let ctx = daemon::Context::new(CancellationToken::new());
     let images = node_agent::images_here(&crate::node::agent_of(layout), &ctx).await?;
     let routes = tonic::service::Routes::new(images.server()).prepare();
-    Ok(daemon::channel::in_memory(routes, ()))
+    Ok(daemon::net::channel::in_memory(routes, ()))
 }
 
 async fn ls(args: &Ls) -> anyhow::Result<()> {

@@ -250,7 +250,7 @@ fn shared() -> anyhow::Result<Vec<File>> {
 pub(crate) fn install(args: &Args) -> anyhow::Result<()> {
     let place = &args.place;
     let layout = place.layout();
-    daemon::tls::install_provider();
+    daemon::net::tls::install_provider();
     if worker::has_units(place)? || worker::joins(args) {
         return worker::install(args, &layout);
     }

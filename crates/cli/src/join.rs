@@ -8,7 +8,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, bail};
 use client::Client;
 use daemon::Context;
-use daemon::tls::ClientTls;
+use daemon::net::tls::ClientTls;
 use k8s_openapi::api::core::v1::{ConfigMap, Node as NodeObject, Secret};
 use tokio_util::sync::CancellationToken;
 
@@ -128,7 +128,7 @@ pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
     if let Some(pid) = layout.running() {
         bail!("process {pid} runs from {} already", layout.dir().display());
     }
-    daemon::tls::install_provider();
+    daemon::net::tls::install_provider();
     crate::rejoin::rejoin_if_expired(&args.invitation, &layout)?;
     let member = match Member::open(&layout)? {
         Some(member) => member,
@@ -187,7 +187,7 @@ pub(crate) fn enroll(args: &Invitation, layout: &Layout) -> anyhow::Result<()> {
     let token = args.token()?;
     let (token, key) = crate::token::split(&token);
     let (host, port) = server(given)?;
-    let ca = auth::pin::authority(&host, port, hash)
+    let ca = auth::pubkey_pin::authority(&host, port, hash)
         .with_context(|| format!("{host}:{port} is not the cluster that the fingerprint is of"))?;
     let url = format!("https://{}:{port}", address::in_url(&host));
     let previous_name = Member::open(layout)?.map(|member| member.place.node);
@@ -196,8 +196,8 @@ pub(crate) fn enroll(args: &Invitation, layout: &Layout) -> anyhow::Result<()> {
     runtime.block_on(async {
         let ctx = Context::new(CancellationToken::new());
         let tls = ClientTls { ca: ca.clone(), identity: None, server_name: None };
-        let channel = daemon::channel::connect(&url, Some(&tls))?;
-        let channel = daemon::channel::bearing(channel, token)?;
+        let channel = daemon::net::channel::connect(&url, Some(&tls))?;
+        let channel = daemon::net::channel::bearing(channel, token)?;
         let client = Client::new(channel.clone(), "ironclad-join");
         let info = client.get::<ConfigMap>(INFO_NAMESPACE, INFO).await;
         let info = info.map_err(|error| match error.code() {

@@ -11,7 +11,7 @@ use anyhow::{Context as _, anyhow, ensure};
 use auth::pki::Pair;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use daemon::tls::ClientTls;
+use daemon::net::tls::ClientTls;
 use serde_json::{Value, json};
 
 /// Name of the cluster entry, and of the context, that Ironclad maintains.
@@ -62,7 +62,7 @@ pub(crate) fn write(path: &Path, server: &str, ca: &str, admin: &Pair) -> anyhow
     }
 
     // JSON is valid YAML.
-    Ok(auth::cluster::write_file(path, &serde_json::to_string_pretty(&config)?)?)
+    Ok(auth::cert_dir::write_file(path, &serde_json::to_string_pretty(&config)?)?)
 }
 
 /// Returns the body of the named `cluster`, `user` or `context`, and adds the entry if it is missing.
@@ -131,7 +131,8 @@ impl Kubeconfig {
     }
 
     fn parse(contents: &[u8], base: PathBuf) -> anyhow::Result<Self> {
-        let parsed = api::codec::yaml::parse(contents).map_err(|error| anyhow!("{error}"))?;
+        let parsed =
+            apimachinery::codec::yaml::parse(contents).map_err(|error| anyhow!("{error}"))?;
         let document: Value = serde_json::from_slice(&parsed.value.to_bytes())?;
         ensure!(document.is_object(), "expected a YAML or JSON object");
         Ok(Self { document, base })

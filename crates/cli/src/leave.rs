@@ -27,7 +27,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// # Errors
 /// Fails if there are other members and the removal cannot be committed, unless `force` is set.
 pub(crate) fn leave_control_plane(layout: &Layout, force: bool) -> anyhow::Result<()> {
-    daemon::tls::install_provider();
+    daemon::net::tls::install_provider();
 
     let result = match members::own_address(layout) {
         Some(own_address) => target::block(leave(layout, &own_address)),
@@ -181,7 +181,7 @@ pub(crate) async fn record_members(store: store::Store, layout: Layout, ctx: dae
         let contents = if addresses.len() > 1 { addresses.join("\n") } else { String::new() };
         let path = layout.store_members();
         if std::fs::read_to_string(&path).ok().as_ref() != Some(&contents)
-            && let Err(error) = auth::cluster::write_file(&path, &contents)
+            && let Err(error) = auth::cert_dir::write_file(&path, &contents)
         {
             tracing::info!(%error, "failed to record the store's members");
         }

@@ -4,8 +4,8 @@ use std::io::Write as _;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use api::object::Value;
-use client::transport::Scope;
+use apimachinery::value::Value;
+use client::client::Scope;
 use futures::future::try_join_all;
 use wire::apiserver::LogsRequest;
 
@@ -74,7 +74,7 @@ pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
             (Some(object), None) => {
                 let pod = session.pod(std::slice::from_ref(object)).await?;
                 if object.contains('/') && !object.starts_with("po") {
-                    eprintln!("Using pod/{}", api::meta::name(&pod));
+                    eprintln!("Using pod/{}", apimachinery::meta::name(&pod));
                 }
                 vec![pod]
             }
@@ -121,8 +121,8 @@ fn containers(args: &Args, pod: &Value) -> Vec<String> {
 fn ask(args: &Args, pod: &Value, container: String) -> LogsRequest {
     let tail = args.tail.or_else(|| args.selector.as_ref().map(|_| 10));
     LogsRequest {
-        namespace: api::meta::namespace(pod).to_owned(),
-        pod: api::meta::name(pod).to_owned(),
+        namespace: apimachinery::meta::namespace(pod).to_owned(),
+        pod: apimachinery::meta::name(pod).to_owned(),
         container,
         follow: args.follow,
         previous: args.previous,

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use api::object::Value;
-use client::transport::Delete as How;
+use apimachinery::value::Value;
+use client::client::Delete as How;
 use client::{Key, Kind, Patch};
 use wire::apiserver::ResourceKind;
 
@@ -152,9 +152,9 @@ fn documents(text: &str) -> anyhow::Result<Vec<Value>> {
         if lines.clone().all(|l| l.is_empty() || l.starts_with('#')) {
             continue;
         }
-        let decoded = api::codec::yaml::parse(document.as_bytes())
+        let decoded = apimachinery::codec::yaml::parse(document.as_bytes())
             .map_err(|error| anyhow::anyhow!("{}", error.message()))?;
-        let kind = api::meta::type_meta(&decoded.value).1;
+        let kind = apimachinery::meta::type_meta(&decoded.value).1;
         if kind.ends_with("List") && decoded.value.has("items") {
             found.extend(items(&decoded.value, &["items"]).iter().cloned());
         } else {
@@ -166,13 +166,13 @@ fn documents(text: &str) -> anyhow::Result<Vec<Value>> {
 
 /// Where an object of a file belongs.
 fn place(session: &Session, row: &ResourceKind, object: &Value) -> Key {
-    let own = api::meta::namespace(object);
+    let own = apimachinery::meta::namespace(object);
     let namespace = match (row.namespaced, own) {
         (false, _) => "",
         (true, "") => session.namespace.as_str(),
         (true, own) => own,
     };
-    Key::new(namespace, api::meta::name(object))
+    Key::new(namespace, apimachinery::meta::name(object))
 }
 
 /// Runs `apply`.
@@ -204,7 +204,7 @@ async fn apply_one(session: &Session, object: &Value, force: bool) -> anyhow::Re
     };
     let mut object = object.clone();
     if row.namespaced {
-        api::meta::set(&mut object, "namespace", key.namespace.as_str());
+        apimachinery::meta::set(&mut object, "namespace", key.namespace.as_str());
     }
     let body = serde_json::Value::from(&object);
     let after = session.client.patch_raw(&kind, &key, "", Patch::Apply { body, force }).await?;
@@ -333,7 +333,7 @@ mod tests {
         let kinds: Vec<String> = documents(text)
             .unwrap()
             .iter()
-            .map(|object| api::meta::type_meta(object).1.to_owned())
+            .map(|object| apimachinery::meta::type_meta(object).1.to_owned())
             .collect();
         assert_eq!(kinds, ["A", "B", "B"]);
         assert!(documents("a: [").is_err());

@@ -5,13 +5,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use auth::cluster::{read_pair, write_file, write_pair};
+use auth::cert_dir::{read_pair, write_file, write_pair};
 use auth::pki::{Pair, Subject};
 use auth::previous_certificate::key_matches;
 use auth::{User, node_component, previous_certificate};
 use client::{Cache, Client, Select};
-use daemon::channel::Servers;
-use daemon::tls::{ClientTls, ServerTls};
+use daemon::net::channel::Servers;
+use daemon::net::tls::{ClientTls, ServerTls};
 use daemon::{Channel, Context};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
@@ -110,7 +110,7 @@ impl Member {
             && let Ok(known_ca) = member.ca()
         {
             ensure!(
-                auth::pin::fingerprint(&known_ca)? == auth::pin::fingerprint(ca)?,
+                auth::pubkey_pin::fingerprint(&known_ca)? == auth::pubkey_pin::fingerprint(ca)?,
                 "{} belongs to another cluster. Run 'ironclad down --purge' first",
                 layout.dir().display()
             );
@@ -131,7 +131,7 @@ impl Member {
         let pair = self.pair(file)?;
         let tls =
             ClientTls { ca: self.ca()?, identity: Some((pair.cert, pair.key)), server_name: None };
-        daemon::channel::connect_any(&self.servers, Some(&tls))
+        daemon::net::channel::connect_any(&self.servers, Some(&tls))
     }
 
     /// The API server as this node sees it.
@@ -373,7 +373,7 @@ async fn certificate(
     previous: Option<&Pair>,
     ctx: &Context,
 ) -> anyhow::Result<Pair> {
-    let (key, request) = auth::request::make(subject)?;
+    let (key, request) = auth::csr::make(subject)?;
     let proof =
         previous.and_then(|pair| previous_certificate::prove(pair, request.as_bytes()).ok());
     let role = if subject.hosts.is_empty() { "client auth" } else { "server auth" };

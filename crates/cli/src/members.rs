@@ -7,9 +7,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use auth::cluster::{Cluster, write_file};
+use auth::cert_dir::{Cluster, write_file};
 use auth::pki::Subject;
-use daemon::tls::{ClientTls, TlsFiles};
+use daemon::net::tls::{ClientTls, TlsFiles};
 use daemon::{Backoff, Channel, Context};
 use tonic::Code;
 use wire::etcdserverpb::cluster_client::ClusterClient;
@@ -103,7 +103,7 @@ pub(crate) fn channel(layout: &Layout, address: &str) -> anyhow::Result<Channel>
     };
     let identity = (read(&format!("{CERTIFICATE}.crt"))?, read(&format!("{CERTIFICATE}.key"))?);
     let tls = ClientTls { ca: read("ca.crt")?, identity: Some(identity), server_name: None };
-    daemon::channel::connect(&client_url(address), Some(&tls))
+    daemon::net::channel::connect(&client_url(address), Some(&tls))
 }
 
 /// Makes the store on this machine, with the address `own`, known to the one at `first` as a member that is to come. Returns

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use apiserver::{LocalAgents, Server};
 use auth::User;
-use daemon::tls::ServerTls;
+use daemon::net::tls::ServerTls;
 use daemon::{Channel, Context};
 
 use crate::board::Board;
@@ -109,7 +109,7 @@ pub(crate) fn mode(text: &str) -> Result<proxy::Mode, serde_json::Error> {
 
 /// An address of the first range of Services that has a fixed meaning.
 pub(crate) fn service_address(service_cidr: &str, offset: u8) -> anyhow::Result<IpAddr> {
-    proxy::routes::address_at(service_cidr, offset).context("range of Services")
+    proxy::linux::routes::address_at(service_cidr, offset).context("range of Services")
 }
 
 /// Addresses for a machine that has none but loopback: the first of the pods' ranges, on `lo`. Pods reach it as their
@@ -119,11 +119,11 @@ pub(crate) async fn lone_addresses(
     layout: &Layout,
     ctx: &Context,
 ) -> anyhow::Result<Vec<IpAddr>> {
-    let first = |range| proxy::routes::address_at(range, 1).context("--pod-cidr");
+    let first = |range| proxy::linux::routes::address_at(range, 1).context("--pod-cidr");
     let addresses = pod_cidr.split(',').map(first).collect::<Result<Vec<_>, _>>()?;
     remember(layout, "address", &list(&addresses))?;
     for address in &addresses {
-        proxy::routes::own_address(*address, ctx).await?;
+        proxy::linux::routes::own_address(*address, ctx).await?;
         tracing::info!(%address, "this machine has no address of its own, so it gets one");
     }
     Ok(addresses)
@@ -158,15 +158,16 @@ pub(crate) fn remember_services(layout: &Layout, service_cidr: &str) -> anyhow::
 /// Undoes what [`remember`] wrote down.
 async fn undo(layout: &Layout, ctx: &Context) -> anyhow::Result<()> {
     let read = |what: &str| std::fs::read_to_string(layout.node().join("network").join(what)).ok();
-    proxy::network::remove(ctx).await?;
+    proxy::pod_network::remove(ctx).await?;
     if let Some(cidr) = read("services") {
-        proxy::routes::remove_services(&cidr, ctx).await?;
+        proxy::linux::routes::remove_services(&cidr, ctx).await?;
     }
     for address in read("address").iter().flat_map(|addresses| addresses.split(',')) {
-        proxy::routes::remove_own_address(address.parse().context("address")?, ctx).await?;
+        proxy::linux::routes::remove_own_address(address.parse().context("address")?, ctx).await?;
     }
     if let Some(address) = read("dns") {
-        proxy::routes::remove_own_address(address.parse().context("DNS address")?, ctx).await?;
+        proxy::linux::routes::remove_own_address(address.parse().context("DNS address")?, ctx)
+            .await?;
     }
     Ok(())
 }
@@ -183,12 +184,12 @@ pub(crate) async fn start(
     remember_services(layout, &node.service_cidr)?;
     remember(layout, "containerd", &node.containerd)?;
     // Before the DNS server, which binds to it.
-    proxy::routes::own_address(dns_address, ctx).await?;
+    proxy::linux::routes::own_address(dns_address, ctx).await?;
     let node_ip = list(&node.addresses);
     let (of_agent, of_proxy): (node_agent::Config, proxy::Config) =
         (layout.settings("node-agent")?, layout.settings("proxy")?);
     let config = proxy::Config {
-        pod_routes: of_proxy.pod_routes && of_agent.cni == node_agent::cni::Cni::Ironclad,
+        pod_routes: of_proxy.pod_routes && of_agent.cni == node_agent::host::cni::Cni::Ironclad,
         server: node.server.clone(),
         node_name: node.name.clone(),
         pod_cidr: node.pod_cidr.clone(),
@@ -254,7 +255,7 @@ async fn agent(
         Hub::Inside(inside) => {
             let routes = tonic::service::Routes::new(service.clone().server());
             let routes = routes.add_service(service.images().server()).prepare();
-            inside.agents.insert(&config.node_name, daemon::channel::in_memory(routes, ()));
+            inside.agents.insert(&config.node_name, daemon::net::channel::in_memory(routes, ()));
             if let Some(serving) = &inside.serving {
                 return node_agent::serve(&config.listen, serving, service, ctx).await;
             }
@@ -305,7 +306,7 @@ pub(crate) fn release_host(layout: &Layout) -> anyhow::Result<()> {
 
     crate::target::block(async {
         let ctx = Context::new(tokio_util::sync::CancellationToken::new());
-        proxy::mode::cleanup(&ctx).await.context("cannot remove the proxy's rules")?;
+        proxy::proxier::cleanup(&ctx).await.context("cannot remove the proxy's rules")?;
         undo(layout, &ctx).await.context("cannot remove routes and addresses")?;
         node_agent::release_host(&agent_of(layout)).await.context("cannot remove the node's pods")
     })

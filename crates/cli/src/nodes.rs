@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::bail;
-use client::transport::{Delete, Scope};
+use client::client::{Delete, Scope};
 use client::{Client, Error, Kind, Patch};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use serde_json::json;

@@ -2,7 +2,7 @@
 
 use anyhow::Context as _;
 use client::Client;
-use client::transport::Scope;
+use client::client::Scope;
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, Pod};

@@ -95,7 +95,7 @@ impl Marker {
     /// Writes the marker into `dir` atomically.
     pub(crate) fn write(&self, dir: &Path) -> anyhow::Result<()> {
         let json = serde_json::to_string_pretty(self)?;
-        Ok(auth::cluster::write_file(&dir.join(MARKER_FILE), &json)?)
+        Ok(auth::cert_dir::write_file(&dir.join(MARKER_FILE), &json)?)
     }
 }
 

@@ -43,7 +43,7 @@ where
     let drawn = std::io::stdout().is_terminal() && std::io::stderr().is_terminal();
     let file = if drawn { layout.log().display().to_string() } else { String::new() };
     daemon::telemetry::start(&Log { filter: filter.to_owned(), format: Format::Text, file })?;
-    daemon::tls::install_provider();
+    daemon::net::tls::install_provider();
     // Who takes the place of another has its number, and perhaps a full disk.
     if std::env::var_os(WAITED).is_none() {
         std::fs::write(layout.pid(), format!("{}\n", std::process::id()))
@@ -56,7 +56,7 @@ where
     let ended = runtime.block_on(async {
         let ctx = Context::new(CancellationToken::new());
         ctx.health.starting();
-        ctx.tasks.job(daemon::notify::tell(ctx.clone()));
+        ctx.tasks.job(daemon::systemd::tell(ctx.clone()));
         let stop = ctx.shutdown.clone();
         let told = CancellationToken::new();
         let telling = told.clone();

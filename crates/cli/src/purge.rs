@@ -3,10 +3,9 @@
 //! Only entries that Ironclad created are deleted (see [`crate::ownership`]). Symlinks and mount
 //! points inside the data directory are never followed, and whatever remains is listed.
 
-use std::fmt;
-use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
+use std::{fmt, fs};
 
 use anyhow::Context as _;
 use daemon::mounts::{MountTable, remove_tree};

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use api::object::Value;
-use client::transport::Scope;
+use apimachinery::value::Value;
+use client::client::Scope;
 use client::{Key, Patch};
 use serde_json::json;
 use wire::apiserver::ResourceKind;
@@ -128,7 +128,7 @@ pub(crate) fn rollout(command: &Rollout) -> anyhow::Result<()> {
                 }
             }
             Rollout::Restart(_) => {
-                let now = api::time::format(daemon::Clock::system().now());
+                let now = apimachinery::time::format(daemon::Clock::system().now());
                 let annotations = json!({"kubectl.kubernetes.io/restartedAt": now});
                 let template = json!({"metadata": {"annotations": annotations}});
                 change(&session, &row, &name, json!({"spec": {"template": template}})).await?;
@@ -233,9 +233,9 @@ async fn status(
 
 /// How far the rollout of a workload is, in kubectl's words, and whether it is over.
 fn progress(object: &Value) -> anyhow::Result<(String, bool)> {
-    let seen = status_count(object, "observedGeneration") >= api::meta::generation(object);
+    let seen = status_count(object, "observedGeneration") >= apimachinery::meta::generation(object);
     let waiting = |what: &str| Ok((format!("Waiting for {what}"), false));
-    match (api::meta::type_meta(object).1, seen) {
+    match (apimachinery::meta::type_meta(object).1, seen) {
         ("DaemonSet", false) => waiting("daemon set spec update to be observed..."),
         ("DaemonSet", true) => Ok(daemon_set(object)),
         ("StatefulSet", false) => waiting("statefulset spec update to be observed..."),
@@ -250,7 +250,7 @@ fn status_count(object: &Value, field: &str) -> i64 {
 }
 
 fn daemon_set(object: &Value) -> (String, bool) {
-    let (name, count) = (api::meta::name(object), |field| status_count(object, field));
+    let (name, count) = (apimachinery::meta::name(object), |field| status_count(object, field));
     let (wanted, updated) = (count("desiredNumberScheduled"), count("updatedNumberScheduled"));
     let available = count("numberAvailable");
     let what = if updated < wanted {
@@ -287,11 +287,11 @@ fn stateful_set(object: &Value) -> anyhow::Result<(String, bool)> {
 }
 
 fn deployment(object: &Value) -> anyhow::Result<(String, bool)> {
-    let (name, count) = (api::meta::name(object), |field| status_count(object, field));
+    let (name, count) = (apimachinery::meta::name(object), |field| status_count(object, field));
     let wanted = object.int_at(&["spec", "replicas"]).unwrap_or(1);
     let (updated, all, available) =
         (count("updatedReplicas"), count("replicas"), count("availableReplicas"));
-    let failed = api::meta::condition(object, "Progressing")
+    let failed = apimachinery::meta::condition(object, "Progressing")
         .is_some_and(|c| c.str_at(&["reason"]) == Some("ProgressDeadlineExceeded"));
     let what = if failed {
         bail!("deployment {name:?} exceeded its progress deadline")
@@ -326,16 +326,17 @@ async fn history(
     let deployment = row.kind == "Deployment";
     let word = if deployment { "replicasets" } else { "controllerrevisions" };
     let owned = session.list(word, &scope).await?.into_iter().filter(|past| {
-        api::meta::controller(past).and_then(|c| c.str_at(&["uid"])) == Some(api::meta::uid(object))
+        apimachinery::meta::controller(past).and_then(|c| c.str_at(&["uid"]))
+            == Some(apimachinery::meta::uid(object))
     });
     let mut found: Vec<Past> = owned
         .filter_map(|past| {
-            let cause = api::meta::annotation(&past, CAUSE).map(str::to_owned);
+            let cause = apimachinery::meta::annotation(&past, CAUSE).map(str::to_owned);
             if !deployment {
                 let patch = serde_json::Value::from(past.get("data")?);
                 return Some(Past { revision: past.int_at(&["revision"])?, cause, patch });
             }
-            let revision = api::meta::annotation(&past, REVISION)?.parse().ok()?;
+            let revision = apimachinery::meta::annotation(&past, REVISION)?.parse().ok()?;
             let mut template = serde_json::Value::from(past.at(&["spec", "template"])?);
             template["metadata"]["labels"].as_object_mut()?.remove(HASH);
             template["$patch"] = "replace".into();
@@ -457,7 +458,7 @@ mod tests {
     use super::*;
 
     fn line(text: &str) -> String {
-        let object = api::codec::json::parse(text.as_bytes()).unwrap();
+        let object = apimachinery::codec::json::parse(text.as_bytes()).unwrap();
         match progress(&object) {
             Ok((line, done)) => format!("{line} {done}"),
             Err(error) => format!("error: {error}"),
@@ -506,7 +507,7 @@ mod tests {
         );
         assert_eq!(until("jsonpath={.a}=b").unwrap(), Until::Path("{.a}".into(), Some("b".into())));
         assert!(until("ready").is_err());
-        let object = api::codec::json::parse(
+        let object = apimachinery::codec::json::parse(
             br#"{"status":{"phase":"Running","conditions":[{"type":"Ready","status":"True"}]}}"#,
         )
         .unwrap();

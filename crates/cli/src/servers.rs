@@ -46,7 +46,7 @@ pub(crate) fn urls(slice: &EndpointSlice) -> Vec<String> {
 
 /// Writes them down for commands. The cluster does not depend on it, and goes on if the disk is full.
 pub(crate) fn remember(layout: &Layout, urls: &[String]) {
-    if let Err(error) = auth::cluster::write_file(&layout.servers(), &urls.join("\n")) {
+    if let Err(error) = auth::cert_dir::write_file(&layout.servers(), &urls.join("\n")) {
         tracing::info!(%error, "API servers not written down");
     }
 }

@@ -9,9 +9,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use api::quantity::Quantity;
-use client::queue::Queue;
-use client::transport::{Delete, Patch, Scope, status_patch};
+use apimachinery::quantity::Quantity;
+use client::client::{Delete, Patch, Scope, status_patch};
+use client::workqueue::Queue;
 use client::{Cache, Client, Error, Key, Kind, Select};
 use daemon::Context;
 use futures::{FutureExt as _, StreamExt as _};
@@ -224,7 +224,7 @@ impl Fleet {
                 "capacity": resources,
                 "allocatable": resources,
                 "addresses": [{"type": "Hostname", "address": name}],
-                "declaredFeatures": api::features::ALL,
+                "declaredFeatures": apimachinery::node_features::ALL,
                 "nodeInfo": {"architecture": "amd64", "operatingSystem": "linux", "bootID": "", "machineID": "",
                     "systemUUID": "", "kernelVersion": "simulated", "osImage": "simulated",
                     "containerRuntimeVersion": "simulated://1", "kubeletVersion": "v1.36.0", "kubeProxyVersion": ""},

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use client::Client;
-use client::transport::Scope;
+use client::client::Scope;
 use k8s_openapi::api::core::v1::{Node, Pod};
 
 use wire::apiserver::StatsRequest;

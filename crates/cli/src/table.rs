@@ -1,8 +1,8 @@
 //! Text in columns, as kubectl lays it out, and the small templates of `-o jsonpath`. Pure.
 
 use anyhow::bail;
-use api::jsonpath::Path;
-use api::object::Value;
+use apimachinery::jsonpath::Path;
+use apimachinery::value::Value;
 
 /// Blanks between columns.
 const GAP: usize = 3;
@@ -146,7 +146,7 @@ mod tests {
     #[test]
     fn templates_say_what_kubectl_says() {
         let text = r#"{"items":[{"metadata":{"name":"a"},"n":1},{"metadata":{"name":"b"},"n":2}]}"#;
-        let value = api::codec::json::parse(text.as_bytes()).unwrap();
+        let value = apimachinery::codec::json::parse(text.as_bytes()).unwrap();
         for (given, want) in [
             ("{.items[0].metadata.name}", "a"),
             ("{.items[*].n}", "1 2"),

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use anyhow::{Context as _, bail};
-use api::object::Value;
-use client::transport::Scope;
+use apimachinery::value::Value;
+use client::client::Scope;
 use client::{Client, Kind};
 use daemon::Channel;
 use tokio::sync::RwLock;
@@ -80,7 +80,7 @@ fn kubeconfig_path(layout: &Layout) -> anyhow::Result<PathBuf> {
 
 /// Connects to the connection's server, or to one of this cluster's `known_servers` if it is down.
 fn connect(connection: &Connection, known_servers: Vec<String>) -> anyhow::Result<Channel> {
-    daemon::tls::install_provider();
+    daemon::net::tls::install_provider();
 
     let mut urls = vec![connection.server.clone()];
     if connection.is_own_cluster && known_servers.len() > 1 {
@@ -88,9 +88,9 @@ fn connect(connection: &Connection, known_servers: Vec<String>) -> anyhow::Resul
         servers::reachable_first(&mut urls);
     }
 
-    let channel = daemon::channel::connect(&urls.join(","), Some(&connection.tls))?;
+    let channel = daemon::net::channel::connect(&urls.join(","), Some(&connection.tls))?;
     match &connection.token {
-        Some(token) => daemon::channel::bearing(channel, token),
+        Some(token) => daemon::net::channel::bearing(channel, token),
         None => Ok(channel),
     }
 }
@@ -111,7 +111,7 @@ pub(crate) fn singular(row: &ResourceKind) -> String {
 
 /// An object that came over the wire.
 pub(crate) fn parse(object: &wire::apiserver::Object) -> anyhow::Result<Value> {
-    api::codec::json::parse(&object.json).map_err(|error| anyhow::anyhow!("{error}"))
+    apimachinery::codec::json::parse(&object.json).map_err(|error| anyhow::anyhow!("{error}"))
 }
 
 /// `items` of a list, or of nothing.
@@ -169,11 +169,11 @@ impl Session {
 
     /// The kind of an object.
     pub(crate) async fn row_of(&self, object: &Value) -> anyhow::Result<ResourceKind> {
-        let (api_version, kind) = api::meta::type_meta(object);
+        let (api_version, kind) = apimachinery::meta::type_meta(object);
         if kind.is_empty() || api_version.is_empty() {
             bail!("an object needs apiVersion and kind");
         }
-        let (group, version) = api::catalog::split_api_version(api_version);
+        let (group, version) = apimachinery::meta::split_api_version(api_version);
         let same = |k: &ResourceKind| {
             let resource = k.resource.as_ref();
             k.kind == kind && resource.is_some_and(|r| r.group == group && r.version == version)
@@ -271,8 +271,8 @@ impl Session {
         // The one most likely to have something to say: running before waiting, older before younger.
         pods.sort_by_key(|pod| {
             let running = pod.str_at(&["status", "phase"]) == Some("Running");
-            let made = api::meta::creation_timestamp(pod).unwrap_or_default().to_owned();
-            (api::meta::deletion_timestamp(pod).is_some(), !running, made)
+            let made = apimachinery::meta::creation_timestamp(pod).unwrap_or_default().to_owned();
+            (apimachinery::meta::deletion_timestamp(pod).is_some(), !running, made)
         });
         let Some(first) = pods.into_iter().next() else {
             bail!("{}/{name} has no pods", singular(&row));
@@ -333,7 +333,7 @@ pub(crate) fn selector(object: &Value) -> Option<String> {
             selector.members().map(|(k, v)| format!("{k}={}", v.text())).collect();
         return (!labels.is_empty()).then(|| labels.join(","));
     }
-    let parsed = api::selector::LabelSelector::from_object(selector).ok()?;
+    let parsed = apimachinery::selector::LabelSelector::from_object(selector).ok()?;
     Some(parsed.to_string()).filter(|s| !s.is_empty())
 }
 
@@ -344,7 +344,7 @@ pub(crate) fn default_container(pod: &Value, named: Option<&str>) -> String {
     }
     let names: Vec<&str> =
         items(pod, &["spec", "containers"]).iter().filter_map(|c| c.str_at(&["name"])).collect();
-    let annotated = api::meta::annotation(pod, "kubectl.kubernetes.io/default-container");
+    let annotated = apimachinery::meta::annotation(pod, "kubectl.kubernetes.io/default-container");
     let chosen = annotated.filter(|name| names.contains(name)).or(names.first().copied());
     let chosen = chosen.unwrap_or_default();
     if names.len() > 1 && annotated.is_none() {
@@ -407,7 +407,8 @@ mod tests {
 
     #[test]
     fn selectors_of_workloads_and_services() {
-        let read = |text: &str| selector(&api::codec::json::parse(text.as_bytes()).unwrap());
+        let read =
+            |text: &str| selector(&apimachinery::codec::json::parse(text.as_bytes()).unwrap());
         assert_eq!(read(r#"{"spec":{"selector":{"a":"b"}}}"#).as_deref(), Some("a=b"));
         let labels = r#"{"spec":{"selector":{"matchLabels":{"a":"b"}}}}"#;
         assert_eq!(read(labels).as_deref(), Some("a=b"));

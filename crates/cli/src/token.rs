@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use auth::bootstrap::{SECRET_HASH, SECRET_PREFIX, SECRET_TYPE, seal, unseal};
-use auth::cluster::write_file;
+use auth::cert_dir::write_file;
 use client::Client;
-use client::transport::{Delete, Scope};
+use client::client::{Delete, Scope};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use k8s_openapi::api::rbac::v1::{Role, RoleBinding};
@@ -124,7 +124,7 @@ async fn create(args: &Create) -> anyhow::Result<()> {
     let kubeconfig = info.data.and_then(|mut data| data.remove("kubeconfig")).unwrap_or_default();
     let (server, ca) = kubeconfig::parse_cluster_info(&kubeconfig)?;
     let server = running_server(&Layout::new(args.target.data_dir.as_deref())).unwrap_or(server);
-    let hash = auth::pin::fingerprint(&ca)?;
+    let hash = auth::pubkey_pin::fingerprint(&ca)?;
     let more = if args.control_plane { " --control-plane" } else { "" };
     crate::say!("ironclad join --server {server} --token {printed} --ca-hash {hash}{more}");
     Ok(())

@@ -7,14 +7,11 @@ use anyhow::{Context as _, bail};
 use daemon::PermanentError;
 
 use crate::board::Board;
-use crate::cluster;
 use crate::identity::{self, StoreLocation};
 use crate::join::API_PORT;
 use crate::layout::Layout;
 use crate::member::{Member, Place};
-use crate::node;
-use crate::process;
-use crate::status;
+use crate::{cluster, node, process, status};
 
 /// Arguments of `up`.
 #[derive(Debug, Clone, clap::Args)]

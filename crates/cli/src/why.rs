@@ -2,10 +2,10 @@
 
 use anyhow::{Context as _, bail};
 use client::Key;
-use scheduler::profile::Profiles;
+use scheduler::cache::World;
+use scheduler::framework::profile::Profiles;
+use scheduler::framework::slim_pod::Pod;
 use scheduler::queue::Backoff;
-use scheduler::seen::Pod;
-use scheduler::world::World;
 use tonic::Code;
 use wire::apiserver::WhyRequest;
 
@@ -45,8 +45,10 @@ pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
             // With no scheduler at work its rules are asked here, as they are without a configuration.
             Err(status) if status.code() == Code::Unavailable => {
                 let mut world = World::new(Profiles::default(), Backoff::default());
-                scheduler::news::survey(client, &mut world).await.context("read the cluster")?;
-                scheduler::why::why(&pod, &mut world.snapshot).to_string()
+                scheduler::event_handlers::survey(client, &mut world)
+                    .await
+                    .context("read the cluster")?;
+                scheduler::explain::why(&pod, &mut world.snapshot).to_string()
             }
             Err(status) => bail!("{}", status.message()),
         };

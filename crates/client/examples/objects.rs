@@ -3,7 +3,7 @@
 //! `docs/examples/objects.py` does the same in Python.
 
 use anyhow::{Context as _, bail};
-use daemon::tls::ClientTls;
+use daemon::net::tls::ClientTls;
 use serde_json::json;
 use wire::apiserver::objects_client::ObjectsClient;
 use wire::apiserver::patch_request::Type;
@@ -18,11 +18,11 @@ async fn main() -> anyhow::Result<()> {
     let [server, ca, cert, key] = words.as_slice() else {
         bail!("usage: objects SERVER CA CERT KEY");
     };
-    daemon::tls::install_provider();
+    daemon::net::tls::install_provider();
     let read = |path: &str| std::fs::read_to_string(path).with_context(|| path.to_owned());
     let identity = Some((read(cert)?, read(key)?));
     let tls = ClientTls { ca: read(ca)?, identity, server_name: None };
-    let mut objects = ObjectsClient::new(daemon::channel::connect(server, Some(&tls))?);
+    let mut objects = ObjectsClient::new(daemon::net::channel::connect(server, Some(&tls))?);
 
     // A list comes in chunks, all at one revision.
     let request = ListRequest { key: Some(key_of("namespaces", "", "")), ..Default::default() };

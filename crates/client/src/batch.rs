@@ -2,7 +2,7 @@
 
 use wire::apiserver::{BatchReply, ItemReply};
 
-use crate::transport::{Error, Result, item};
+use crate::client::{Error, Result, item};
 
 /// Size limit of one call. The API server accepts messages of up to 4 MiB.
 const CALL_BYTES_MAX: usize = 3 << 20;

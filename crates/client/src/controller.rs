@@ -25,10 +25,10 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use tokio_util::sync::CancellationToken;
 
-use crate::act::{Done, Executor, Plan};
-use crate::cache::{Cache, Changed};
-use crate::queue::{Line, Queue};
-use crate::transport::{Error, Key};
+use crate::client::{Error, Key};
+use crate::informer::{Cache, Changed};
+use crate::plan::{Done, Executor, Plan};
+use crate::workqueue::{Line, Queue};
 
 /// How long a key waits for the cache to show what its plan wrote. A write whose event never
 /// comes (an object that a selector hides) must not block its key for ever.

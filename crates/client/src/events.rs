@@ -21,7 +21,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use serde_json::json;
 use tokio::sync::mpsc;
 
-use crate::transport::{Client, Error, Kind, Patch};
+use crate::client::{Client, Error, Kind, Patch};
 
 const CHANNEL_EVENTS_MAX: usize = 1024;
 /// How many that wait are looked at together.

@@ -11,20 +11,19 @@
 //! A daemon makes a `Client` over a [`daemon::Channel`], starts a `Cache` of the kinds it reads,
 //! and either runs controllers on it or waits for [`Cache::changes`] and looks again.
 
-pub mod act;
 mod batch;
-pub mod cache;
+pub mod client;
 pub mod controller;
 pub mod events;
-pub mod fit;
-pub mod lease;
+pub mod informer;
+pub mod leader_election;
 mod object;
-pub mod queue;
-mod store;
-pub mod transport;
+pub mod plan;
+pub mod scheduling_helpers;
+pub mod workqueue;
 
-pub use act::{Action, Executor, Plan};
-pub use cache::{Cache, Select};
+pub use client::{Client, Error, Key, Kind, Patch};
 pub use controller::{Controller, Wake};
 pub use events::Recorder;
-pub use transport::{Client, Error, Key, Kind, Patch};
+pub use informer::{Cache, Select};
+pub use plan::{Action, Executor, Plan};

@@ -3,8 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Action, Cache, Client, Controller, Executor, Key, Plan, Recorder, Select, Wake};
-use client::{act, cache, controller, lease};
+use client::{
+    Action, Cache, Client, Controller, Executor, Key, Plan, Recorder, Select, Wake, controller,
+    informer, leader_election, plan,
+};
 use daemon::Context;
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::ReplicaSet;
@@ -39,7 +41,7 @@ impl Controller for Sets {
         let mut pod = Pod::default();
         pod.metadata.namespace.clone_from(&seen.set.metadata.namespace);
         pod.metadata.generate_name = seen.set.metadata.name.as_ref().map(|n| format!("{n}-"));
-        pod.metadata.owner_references = Some(vec![act::controlled_by(&*seen.set)]);
+        pod.metadata.owner_references = Some(vec![plan::controlled_by(&*seen.set)]);
         Plan::new()
             .each(seen.pods.len()..wanted, |_| Action::create(&pod))
             .each(seen.pods.iter().skip(wanted), |pod| Action::delete(&**pod))
@@ -52,7 +54,7 @@ fn start(api: &FakeApi) -> (Cache, Context, Client) {
     let client = Client::new(api.channel(), "test");
     let cache = Cache::builder(client.clone())
         .kind(Select::<ReplicaSet>::all())
-        .kind(Select::<Pod>::all().index("owner", cache::owner_uids))
+        .kind(Select::<Pod>::all().index("owner", informer::owner_uids))
         .start(&ctx);
     (cache, ctx, client)
 }
@@ -149,7 +151,7 @@ async fn errors_say_what_they_are() {
     let made = client.create(&pod).await.expect("created");
     assert_eq!(made.metadata.resource_version.as_deref(), Some("1"));
     assert!(client.create(&pod).await.expect_err("there is one").is_already_exists());
-    let how = client::transport::Delete { uid: "other".into(), ..Default::default() };
+    let how = client::client::Delete { uid: "other".into(), ..Default::default() };
     assert!(client.delete::<Pod>("d", "a", how).await.expect_err("not that one").is_conflict());
 }
 
@@ -163,10 +165,10 @@ async fn one_leads_and_hands_over() {
         let ctx = Context::new(CancellationToken::new());
         let (client, led, ctx2) = (client.clone(), led.clone(), ctx.clone());
         ctx.tasks.job(async move {
-            let mut election = lease::Election::new("kube-system", "test", name);
+            let mut election = leader_election::Election::new("kube-system", "test", name);
             // Who waits is told: it does not depend on the next attempt.
             election.period = Duration::from_secs(600);
-            lease::lead(&client, &election, &ctx2, |leading| {
+            leader_election::lead(&client, &election, &ctx2, |leading| {
                 let led = led.clone();
                 async move {
                     led.send(name).expect("the test listens");
@@ -196,7 +198,7 @@ async fn status_batch_larger_than_one_grpc_message_is_split() -> anyhow::Result<
         let key = Key::new("default", format!("pod-{number}"));
         api.put("", "pods", json!({"metadata": {"namespace": key.namespace, "name": key.name}}));
         let kind = client::Kind::of::<Pod>();
-        patches.push(client::transport::status_patch(&kind, &key, "", "", &status));
+        patches.push(client::client::status_patch(&kind, &key, "", "", &status));
     }
 
     let results = client.update_status(patches).await?;

@@ -2,7 +2,7 @@
 
 use anyhow::Context as _;
 use auth::pki::{Authority, Pair};
-use daemon::tls::TlsFiles;
+use daemon::net::tls::TlsFiles;
 use serde::{Deserialize, Serialize};
 
 /// Settings of `ironclad-controller-manager`.
@@ -73,7 +73,7 @@ impl Default for Config {
 
 impl daemon::Config for Config {
     fn check(&mut self) -> anyhow::Result<()> {
-        crate::controllers::balancer::Pools::parse(&self.load_balancer_pools)?;
-        crate::controllers::ipam::parse(&self.pod_cidr).map(drop)
+        crate::controllers::service_lb::Pools::parse(&self.load_balancer_pools)?;
+        crate::controllers::node_ipam::parse(&self.pod_cidr).map(drop)
     }
 }

@@ -1,37 +1,34 @@
 //! The controllers, one module each.
 
-pub mod aggregation;
-pub mod attach;
-pub mod autoscaler;
-pub mod balancer;
+pub mod admission_policy_status;
 pub mod bootstrap;
+pub mod clusterrole_aggregation;
 pub mod cronjob;
 pub mod csr;
 pub mod daemonset;
 pub mod deployment;
-pub mod devices;
+pub mod device_taint_eviction;
 pub mod disruption;
 pub mod endpoints;
 pub mod endpointslice;
-pub mod ephemeral;
-pub mod eviction;
-pub mod garbage;
-pub mod ipam;
+pub mod garbage_collector;
 pub mod job;
-pub mod migration;
 pub mod namespace;
-pub mod nodes;
+pub mod node_ipam;
+pub mod node_lifecycle;
+pub mod pod_autoscaler;
 pub mod podgc;
-pub mod policies;
-pub mod protection;
-pub mod quota;
 pub mod replicaset;
+pub mod resource_claim;
+pub mod resource_quota;
+pub mod service_lb;
 pub mod serviceaccount;
 pub mod servicecidr;
 pub mod statefulset;
-pub mod tokens;
+pub mod storage_version_migrator;
+pub mod taint_eviction;
 pub mod ttl;
-pub mod volumes;
+pub mod volume;
 
 /// An object after a merge patch.
 #[cfg(test)]
@@ -39,9 +36,10 @@ fn merged<T: serde::Serialize + serde::de::DeserializeOwned>(
     object: &T,
     change: &serde_json::Value,
 ) -> T {
-    let tree =
-        |value: &serde_json::Value| api::codec::json::parse(value.to_string().as_bytes()).unwrap();
+    let tree = |value: &serde_json::Value| {
+        apimachinery::codec::json::parse(value.to_string().as_bytes()).unwrap()
+    };
     let mut object = tree(&serde_json::json!(object));
-    api::patch::merge::apply(&mut object, tree(change));
+    apimachinery::patch::merge::apply(&mut object, tree(change));
     serde_json::from_slice(&object.to_bytes()).unwrap()
 }

@@ -7,13 +7,13 @@
 use std::sync::Arc;
 
 use client::Action;
-use client::act::Op;
-use client::transport::Object;
+use client::client::Object;
+use client::plan::Op;
 use k8s_openapi::api::core::v1::Pod;
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::pods::{is_active, phase};
+use crate::pod_control::{is_active, phase};
 
 /// Estimated memory for the objects that one reconcile creates.
 const BATCH_BYTES_MAX: usize = 4 << 20;

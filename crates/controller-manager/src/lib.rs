@@ -8,9 +8,9 @@
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use client::cache::{CacheBuilder, namespace_of, owner_uids, service_of};
 use client::controller::{self, Row};
-use client::lease::{Election, lead};
+use client::informer::{CacheBuilder, namespace_of, owner_uids, service_of};
+use client::leader_election::{Election, lead};
 use client::{Cache, Client, Executor, Recorder, Select};
 use daemon::{Channel, Context, Running};
 use futures::stream::FuturesUnordered;
@@ -41,43 +41,47 @@ use tokio_util::sync::CancellationToken;
 mod config;
 pub mod controllers;
 mod creation_limits;
-mod kept;
-pub mod pods;
-pub mod revisions;
+pub mod history;
+pub mod pod_control;
+mod transform;
 
 pub use config::{Config, Signing};
-use pods::orphaned;
+use pod_control::orphaned;
 
-use controllers::aggregation::RoleAggregation;
-use controllers::attach::VolumeAttachments;
-use controllers::balancer::{Balancer, Pools};
+use controllers::admission_policy_status::PolicyStatus;
+use controllers::clusterrole_aggregation::RoleAggregation;
 use controllers::cronjob::CronJobs;
 use controllers::csr::CertificateSigning;
 use controllers::daemonset::DaemonSets;
 use controllers::deployment::Deployments;
-use controllers::devices::taints::DeviceEviction;
-use controllers::devices::{ClaimRelease, PodClaims};
+use controllers::device_taint_eviction::DeviceEviction;
 use controllers::disruption::Disruptions;
 use controllers::disruption::stale::StaleDisruptions;
 use controllers::endpoints::{EndpointsLeft, EndpointsObjects};
 use controllers::endpointslice::mirroring::EndpointsMirror;
 use controllers::endpointslice::{EndpointSlices, hints};
-use controllers::ephemeral::EphemeralVolumes;
-use controllers::eviction::{PodEviction, troubled};
-use controllers::ipam::{self, NodeRanges, range_of};
 use controllers::job::Jobs;
-use controllers::job::strays::StrayPods;
-use controllers::nodes::{NodeLifecycle, Pulses};
-use controllers::policies::PolicyStatus;
-use controllers::protection::{ClaimProtection, ClassProtection, VolumeProtection, claims_of};
-use controllers::quota::Dirty;
+use controllers::job::orphans::StrayPods;
+use controllers::node_ipam::{self, NodeRanges, range_of};
+use controllers::node_lifecycle::{NodeLifecycle, Pulses};
 use controllers::replicaset::{ReplicaSets, ReplicationControllers};
+use controllers::resource_claim::{ClaimRelease, PodClaims};
+use controllers::resource_quota::Dirty;
+use controllers::service_lb::{Balancer, Pools};
 use controllers::serviceaccount::{RootCas, ServiceAccounts};
 use controllers::servicecidr::ServiceCidrs;
 use controllers::statefulset::StatefulSets;
+use controllers::taint_eviction::{PodEviction, troubled};
 use controllers::ttl::NodeTtl;
-use controllers::volumes::expansion::VolumeExpander;
-use controllers::volumes::{VolumeBinder, VolumeReclaim, claim_of, free_in, not_bound};
+use controllers::volume::attach_detach::VolumeAttachments;
+use controllers::volume::ephemeral::EphemeralVolumes;
+use controllers::volume::expand::VolumeExpander;
+use controllers::volume::persistent_volume::{
+    VolumeBinder, VolumeReclaim, claim_of, free_in, not_bound,
+};
+use controllers::volume::protection::{
+    ClaimProtection, ClassProtection, VolumeProtection, claims_of,
+};
 
 const COMPONENT: &str = "kube-controller-manager";
 
@@ -127,7 +131,7 @@ pub const CONTROLLERS: &[Row] = &[
 /// When the configuration cannot be used.
 pub async fn run(config: Config, ctx: Context) -> anyhow::Result<()> {
     let tls = config.tls.client()?.context("tls.ca: the API server's authority is needed")?;
-    let channel = daemon::channel::connect(&config.server, Some(&tls))?;
+    let channel = daemon::net::channel::connect(&config.server, Some(&tls))?;
     let ca = tls.ca.clone();
     start(&config, channel, &ca, ctx).await
 }
@@ -141,10 +145,10 @@ pub fn start<'a>(config: &'a Config, channel: Channel, ca: &'a str, ctx: Context
 }
 
 async fn control(config: &Config, channel: Channel, ca: &str, ctx: Context) -> anyhow::Result<()> {
-    ipam::publish(ipam::parse(&config.pod_cidr)?);
+    node_ipam::publish(node_ipam::parse(&config.pod_cidr)?);
     Pools::parse(&config.load_balancer_pools)?.publish();
     controllers::serviceaccount::publish(ca);
-    controllers::volumes::publish(&config.local_path);
+    controllers::volume::persistent_volume::publish(&config.local_path);
     controllers::csr::publish(config.signing.authority()?);
     let client = Client::new(channel, COMPONENT);
     ctx.health.started();
@@ -213,9 +217,11 @@ async fn loops(
     ctx: &Context,
     leading: &CancellationToken,
 ) {
+    use controllers::serviceaccount::tokens;
+    use controllers::volume::persistent_volume;
     use controllers::{
-        autoscaler, bootstrap, csr, disruption, garbage, migration, namespace, podgc, quota,
-        tokens, volumes,
+        bootstrap, csr, disruption, garbage_collector, namespace, pod_autoscaler, podgc,
+        resource_quota, storage_version_migrator,
     };
     let migrations: Arc<tokio::sync::Notify> = Arc::default();
     let counted: Arc<Dirty> = Arc::default();
@@ -223,16 +229,16 @@ async fn loops(
     let (ctx, leading) = (|| ctx.clone(), || leading.clone());
     let scaler = executor().named("horizontal-pod-autoscaler");
     tokio::join!(
-        quota::run(client(), cache(), counted.clone(), leading()),
-        autoscaler::run(client(), cache(), scaler, ctx(), leading()),
+        resource_quota::run(client(), cache(), counted.clone(), leading()),
+        pod_autoscaler::run(client(), cache(), scaler, ctx(), leading()),
         csr::approve(client(), cache(), ctx(), leading()),
-        volumes::create_class(client(), cache()),
+        persistent_volume::create_class(client(), cache()),
         podgc::run(client(), cache(), executor(), ctx(), leading()),
-        disruption::scales::run(client(), leading()),
+        disruption::scale::run(client(), leading()),
         bootstrap::run(client(), executor(), ctx(), leading()),
         tokens::run(client(), cache(), ctx(), leading()),
-        migration::run(client(), executor(), ctx(), migrations.clone(), leading()),
-        garbage::run(client(), ctx(), counted, migrations, leading()),
+        storage_version_migrator::run(client(), executor(), ctx(), migrations.clone(), leading()),
+        garbage_collector::run(client(), ctx(), counted, migrations, leading()),
         namespace::run(client(), cache(), ctx(), leading()),
     );
 }
@@ -268,19 +274,19 @@ pub fn kinds(client: &Client) -> CacheBuilder {
         .kind::<ConfigMap>(Select::all().fields("metadata.name=kube-root-ca.crt"))
         .kind::<Node>(
             Select::many()
-                .project(&kept::NODE)
+                .project(&transform::NODE)
                 .index("range", range_of)
                 .index("troubled", troubled)
                 .index("weight", hints::weight_of),
         )
         .kind::<PersistentVolumeClaim>(
             Select::all()
-                .trim(kept::claim)
+                .trim(transform::claim)
                 .index("unbound", not_bound)
                 .index("namespace", namespace_of),
         )
         .kind::<PersistentVolume>(
-            Select::all().trim(kept::volume).index("claim", claim_of).index("free", free_in),
+            Select::all().trim(transform::volume).index("claim", claim_of).index("free", free_in),
         )
         .kind::<ServiceCIDR>(Select::all())
         .kind::<IPAddress>(Select::all())
@@ -288,13 +294,15 @@ pub fn kinds(client: &Client) -> CacheBuilder {
         .kind::<VolumeAttributesClass>(Select::all())
         .kind::<VolumeAttachment>(
             Select::all()
-                .index("node", controllers::attach::node_of)
-                .index("volume", controllers::attach::volume_of),
+                .index("node", controllers::volume::attach_detach::node_of)
+                .index("volume", controllers::volume::attach_detach::volume_of),
         )
         .kind::<CSIDriver>(Select::all())
         .kind::<ResourceClaim>(Select::all().index("owner", owner_uids))
         .kind::<ResourceClaimTemplate>(Select::all())
-        .kind::<ResourceSlice>(Select::all().index("pool", controllers::devices::taints::pool_of))
+        .kind::<ResourceSlice>(
+            Select::all().index("pool", controllers::device_taint_eviction::pool_of),
+        )
         .kind::<ValidatingAdmissionPolicy>(Select::all())
         .kind::<ClusterRole>(Select::all())
         .kind::<ResourceQuota>(Select::all())
@@ -310,17 +318,17 @@ fn indexed_pods() -> Select<Pod> {
         pod.spec.iter().filter_map(|s| s.node_name.clone()).collect()
     };
     Select::many()
-        .project(&kept::POD)
-        .trim(kept::trim)
+        .project(&transform::POD)
+        .trim(transform::trim)
         .index("owner", owner_uids)
         .index("namespace", namespace_of)
         .index("orphans", orphaned)
-        .index("label", pods::labels_of)
+        .index("label", pod_control::labels_of)
         .index("node", node)
         .index("stage", controllers::podgc::stage_of)
         .index("claim", claims_of)
-        .index("claims-on", controllers::attach::claims_on)
-        .index("resource-claim", controllers::devices::used_by)
+        .index("claims-on", controllers::volume::attach_detach::claims_on)
+        .index("resource-claim", controllers::resource_claim::used_by)
 }
 
 #[cfg(test)]
@@ -331,7 +339,7 @@ mod tests {
 
     #[tokio::test]
     async fn all_end_with_leadership_though_no_cache_was_ever_filled() {
-        let nobody = daemon::channel::connect("http://127.0.0.1:1", None).unwrap();
+        let nobody = daemon::net::channel::connect("http://127.0.0.1:1", None).unwrap();
         let (ctx, leading) = (Context::new(CancellationToken::new()), CancellationToken::new());
         let mut all = Box::pin(work(Client::new(nobody, COMPONENT), ctx, leading.clone()));
         assert!(all.as_mut().now_or_never().is_none());

@@ -68,13 +68,13 @@ impl Health {
 /// # Errors
 /// When the address is taken or is not loopback.
 pub async fn start(address: &str, ctx: &Context) -> anyhow::Result<()> {
-    let listener = crate::serve::bind(address, false).await?;
+    let listener = crate::net::server::bind(address, false).await?;
     let context = ctx.clone();
     let service = tower::service_fn(move |request: Request<Incoming>| {
         let answer = answer(request.uri().path(), &context);
         async move { Ok::<_, Infallible>(answer) }
     });
-    ctx.tasks.part("health", crate::serve::serve(listener, None, service, ctx.clone()));
+    ctx.tasks.part("health", crate::net::server::serve(listener, None, service, ctx.clone()));
     Ok(())
 }
 

@@ -1,10 +1,9 @@
 //! The mount table, and recursive deletion that never crosses a mount point.
 
 use std::ffi::OsString;
-use std::fs;
-use std::io;
 use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 /// One line of `/proc/self/mountinfo`. See proc_pid_mountinfo(5).
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -78,7 +78,7 @@ where
 {
     let ctx = Context::new(CancellationToken::new());
     ctx.health.starting();
-    ctx.tasks.job(crate::notify::tell(ctx.clone()));
+    ctx.tasks.job(crate::systemd::tell(ctx.clone()));
     if !config.health.listen.is_empty() {
         crate::health::start(&config.health.listen, &ctx).await?;
     }

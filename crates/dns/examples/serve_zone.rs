@@ -25,10 +25,10 @@ async fn main() {
     }
     let ctx = daemon::Context::new(CancellationToken::new());
     let metrics = Metrics::new(&ctx.metrics);
-    dns::serve::start(
+    dns::server::start(
         listen,
         Arc::new(RwLock::new(zone)),
-        dns::serve::Servers::new(),
+        dns::server::Servers::new(),
         metrics,
         &ctx,
     )

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use anyhow::Context as _;
-use daemon::tls::TlsFiles;
+use daemon::net::tls::TlsFiles;
 use serde::{Deserialize, Serialize};
 
 /// Settings of `ironclad-dns`.
@@ -58,8 +58,8 @@ impl Config {
     ///
     /// # Errors
     /// When one of `upstream` or `stubs` cannot be read.
-    pub fn servers(&self) -> anyhow::Result<crate::serve::Servers> {
-        let mut all = crate::serve::Servers::from([(String::new(), self.upstreams()?)]);
+    pub fn servers(&self) -> anyhow::Result<crate::server::Servers> {
+        let mut all = crate::server::Servers::from([(String::new(), self.upstreams()?)]);
         for text in &self.stubs {
             let stub =
                 text.split_once('=').and_then(|(domain, address)| Some((domain, server(address)?)));

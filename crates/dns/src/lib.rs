@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use client::cache::service_of;
+use client::informer::service_of;
 use client::{Cache, Client, Executor, Recorder, Select};
 use daemon::{Backoff, Channel, Context, Running};
 use k8s_openapi::api::core::v1::{Namespace, Service};
@@ -17,9 +17,9 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use parking_lot::{Mutex, RwLock};
 
 mod config;
+mod kube_dns_service;
 mod metrics;
-mod publish;
-pub mod serve;
+pub mod server;
 pub mod zone;
 
 pub use config::Config;
@@ -36,7 +36,7 @@ const RETRY_MOST: Duration = Duration::from_secs(30);
 /// When the configuration cannot be used.
 pub async fn run(config: Config, ctx: Context) -> anyhow::Result<()> {
     let tls = config.tls.client()?.context("tls.ca: the API server's authority is needed")?;
-    let channel = daemon::channel::connect(&config.server, Some(&tls))?;
+    let channel = daemon::net::channel::connect(&config.server, Some(&tls))?;
     start(&config, channel, ctx).await
 }
 
@@ -67,7 +67,7 @@ async fn answer(config: &Config, channel: Channel, ctx: Context) -> anyhow::Resu
     update(&cache, &dirty, &zone);
     let metrics = Metrics::new(&ctx.metrics);
     let listen = config.address()?;
-    let address = serve::start(listen, zone.clone(), config.servers()?, metrics, &ctx).await?;
+    let address = server::start(listen, zone.clone(), config.servers()?, metrics, &ctx).await?;
     tracing::info!(%address, domain = config.domain, "names are served");
     ctx.health.started();
     if config.publish {
@@ -100,8 +100,10 @@ async fn publish(
     loop {
         let mut wait = None;
         changes.mark_unchanged();
-        if first || cache.get::<Service>(publish::NAMESPACE, publish::NAME).is_none() {
-            let done = executor.run(publish::plan(address)).await;
+        if first
+            || cache.get::<Service>(kube_dns_service::NAMESPACE, kube_dns_service::NAME).is_none()
+        {
+            let done = executor.run(kube_dns_service::plan(address)).await;
             if let Some(error) = done.error {
                 tracing::info!(%error, "Service of the cluster's DNS not written, trying again");
                 wait = Some(backoff.delay());

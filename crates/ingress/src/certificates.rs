@@ -70,7 +70,7 @@ impl Certificates {
 
     /// The TLS side of a server that shows them.
     pub(crate) fn config(&self) -> Arc<ServerConfig> {
-        daemon::tls::install_provider();
+        daemon::net::tls::install_provider();
         let builder = ServerConfig::builder().with_no_client_auth();
         let mut config = builder.with_cert_resolver(Arc::new(self.clone()));
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use anyhow::Context as _;
-use daemon::tls::TlsFiles;
+use daemon::net::tls::TlsFiles;
 use serde::{Deserialize, Serialize};
 
 /// Settings of `ironclad-ingress`.

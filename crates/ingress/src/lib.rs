@@ -22,20 +22,20 @@ use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 
 mod certificates;
-mod changes;
 mod config;
-mod cores;
-mod forward;
 mod headers;
-mod lent;
-mod limit;
 mod metrics;
-mod pods;
+mod pool;
+mod predicates;
+mod proxy;
+mod rate_limit;
+mod replay_body;
 pub mod routes;
+mod workers;
 
 use certificates::Certificates;
 pub use config::Config;
-use forward::{Front, Visit};
+use proxy::{Front, Visit};
 use routes::{Routes, World, is_ours};
 
 const RETRY_FIRST: Duration = Duration::from_millis(200);
@@ -51,7 +51,7 @@ const GATHER: Duration = Duration::from_millis(10);
 /// When the configuration cannot be used.
 pub async fn run(config: Config, ctx: Context) -> anyhow::Result<()> {
     let tls = config.tls.client()?.context("tls.ca: the API server's authority is needed")?;
-    let channel = daemon::channel::connect(&config.server, Some(&tls))?;
+    let channel = daemon::net::channel::connect(&config.server, Some(&tls))?;
     start(&config, channel, ctx).await
 }
 
@@ -83,14 +83,14 @@ async fn route(config: &Config, channel: Channel, ctx: Context) -> anyhow::Resul
         }
     }
     let cache = Cache::builder(client.clone())
-        .kind::<Ingress>(changes::ingresses())
+        .kind::<Ingress>(predicates::ingresses())
         .kind::<IngressClass>(Select::all())
         .kind::<Service>(Select::all())
         .kind::<EndpointSlice>(Select::all())
         .kind::<Secret>(Select::all().trim(certificates::trim))
         .start(&ctx);
     let (wake, mut changes) = tokio::sync::watch::channel(());
-    changes::follow(&cache, &wake);
+    predicates::follow(&cache, &wake);
     tokio::select! {
         () = ctx.shutdown.cancelled() => return Ok(()),
         () = cache.synced() => {}
@@ -98,7 +98,7 @@ async fn route(config: &Config, channel: Channel, ctx: Context) -> anyhow::Resul
     let certificates = Certificates::default();
     let front = Front::new(certificates.clone(), config.access_log, &ctx);
     update(config, &cache, &front, &certificates);
-    let cores = cores::start(&ctx)?;
+    let cores = workers::start(&ctx)?;
     for (address, secure) in [(&config.http, false), (&config.https, true)] {
         let tls = secure.then(|| certificates.config());
         let listening = listen(address.parse()?, tls, front.apart(), cores.clone(), ctx.clone());
@@ -152,7 +152,7 @@ async fn listen(
     let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MOST);
     let listeners = loop {
         // What is public is said in the clear on purpose.
-        match cores::bind(&cores, address) {
+        match workers::bind(&cores, address) {
             Ok(listeners) => break listeners,
             Err(error) => tracing::warn!(%address, %error, "Ingresses are not served here yet"),
         }
@@ -171,15 +171,15 @@ async fn listen(
             let take = |stream, peer| {
                 // Each client's connection holds the front of its core.
                 let chosen =
-                    cores::choose(here, fronts.iter().map(|(_, front)| Arc::strong_count(front)));
+                    workers::choose(here, fronts.iter().map(|(_, front)| Arc::strong_count(front)));
                 let (core, front) = &fronts[chosen];
                 let _there = core.enter();
-                match if chosen == here { Ok(stream) } else { cores::bring(stream) } {
+                match if chosen == here { Ok(stream) } else { workers::bring(stream) } {
                     Ok(stream) => visit(stream, peer, tls.clone(), front.clone(), &own),
                     Err(error) => tracing::warn!(%error, "a connection was not moved to its core"),
                 }
             };
-            daemon::serve::accept(listener, &own, take).await;
+            daemon::net::server::accept(listener, &own, take).await;
             Ok(())
         });
     }
@@ -202,11 +202,11 @@ fn visit(
         // Boxed, or the connection would hand all of it on by copying.
         Box::pin(async move { Ok(visit.answer(&mut head, body).await) })
     });
-    daemon::serve::serve_one(
+    daemon::net::server::serve_one(
         stream,
         peer,
         tls,
-        daemon::serve::InvalidAuthority::Reject,
+        daemon::net::server::InvalidAuthority::Reject,
         |_| service,
         ctx,
     );

@@ -5,18 +5,18 @@ use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::path::PathBuf;
 
 use anyhow::{Context as _, bail, ensure};
-use daemon::tls::TlsFiles;
+use daemon::net::tls::TlsFiles;
 use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::Taint;
 use serde::{Deserialize, Serialize};
 
-use crate::image_gc::Limits;
-use crate::node::Settings;
-use crate::pod::cpus::{self, Set};
+use crate::cm::allocatable::Reserve;
+use crate::cm::cpu_manager::{self, Set};
+use crate::cm::topology_manager::{Machine, Policy};
+use crate::images::gc::Limits;
+use crate::node_shutdown::Grace;
+use crate::node_status::Settings;
 use crate::pod::resources::MemoryQos;
-use crate::pod::topology::{Machine, Policy};
-use crate::reserve::Reserve;
-use crate::shutdown::Grace;
 
 /// Addresses that are never reached, each with one to ask from; asking the way to them tells our own.
 const ELSEWHERE: [(&str, &str); 2] =
@@ -126,7 +126,7 @@ pub struct Config {
     /// The containerd program, for one of our own.
     pub containerd_program: String,
     /// Who configures the network of pods: `ironclad`, or `external` for another CNI, which is read from `/etc/cni/net.d`.
-    pub cni: crate::cni::Cni,
+    pub cni: crate::host::cni::Cni,
     /// Where the CNI plugins are.
     pub cni_bin_dir: PathBuf,
     /// Where the CNI configuration is; empty for the usual place.
@@ -186,7 +186,7 @@ impl Default for Config {
             cgroup_root: "kubepods".into(),
             containerd_address: String::new(),
             containerd_program: "containerd".into(),
-            cni: crate::cni::Cni::default(),
+            cni: crate::host::cni::Cni::default(),
             cni_bin_dir: "/usr/lib/cni".into(),
             cni_conf_dir: String::new(),
             images_dir: String::new(),
@@ -339,7 +339,7 @@ impl Config {
 
     /// Processors that are not for pods.
     pub(crate) fn reserved(&self) -> anyhow::Result<Set> {
-        cpus::parse(&self.reserved_cpus).map_err(anyhow::Error::msg).context("reserved_cpus")
+        cpu_manager::parse(&self.reserved_cpus).map_err(anyhow::Error::msg).context("reserved_cpus")
     }
 
     /// The directory of pod logs.
@@ -454,7 +454,7 @@ mod tests {
         assert!(config.check().unwrap_err().to_string().starts_with("reserved_cpus: "));
         config.reserved_cpus = "0,2".into();
         config.check().unwrap();
-        let machine = crate::machine::Machine { cpus: 8, ..Default::default() };
+        let machine = crate::host::machine_info::Machine { cpus: 8, ..Default::default() };
         assert_eq!(config.settings().unwrap().reserve.allocatable(&machine)[0], 6000);
         config.reserved_cpus = "two".into();
         assert!(config.check().is_err());

@@ -15,46 +15,24 @@
 //! - `machine` knows what there is, `node` registers it and keeps its status; `serve` has logs, exec, attach and port-forward for the API server, and
 //!   `pages` what others may read of the node over HTTP.
 
-mod agent;
-mod attach;
-mod cdi;
-pub mod cgroup;
-mod claims;
-pub mod cni;
+pub mod cm;
 mod config;
-pub mod containerd;
-pub mod devices;
-pub mod drivers;
-mod idle;
-mod image_gc;
+mod eviction;
+pub mod host;
 pub mod images;
-mod log_links;
 pub mod logs;
-pub mod machine;
-pub mod node;
-mod pages;
-mod pins;
-mod plugins;
+mod node_shutdown;
+pub mod node_status;
+mod plugin_manager;
 pub mod pod;
-mod pressure;
-mod probes;
-pub mod probing;
-mod pulls;
-mod referenced;
-mod report;
-mod reserve;
-mod rotate;
+pub mod pod_workers;
+pub mod prober;
 pub mod runtime;
-pub mod serve;
-mod shutdown;
-mod start;
-mod statics;
+pub mod server;
+mod static_pods;
 pub mod stats;
-pub mod tasks;
-mod termination;
-mod users;
+mod status_manager;
 pub mod volumes;
-mod worker;
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -62,7 +40,7 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use client::{Cache, Client, Recorder, Select};
-use daemon::tls::{Peer, ServerTls};
+use daemon::net::tls::{Peer, ServerTls};
 use daemon::{Channel, Context, Running};
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use parking_lot::Mutex;
@@ -73,13 +51,20 @@ use wire::apiserver::node_server::NodeServer;
 
 pub use config::Config;
 
-use crate::agent::Agent;
-use crate::cni::Cni;
-use crate::containerd::Containerd;
-use crate::machine::Machine;
 use crate::runtime::Runtime;
-use crate::serve::NodeService;
-use crate::worker::Shared;
+use cm::{device_manager, dra, state};
+use host::cni::Cni;
+use host::machine_info::Machine;
+use host::{cgroup, cni};
+use images::{gc, import, puller};
+use logs::{rotation, symlinks};
+use pod_workers::Shared;
+use pod_workers::dispatcher::Agent;
+use runtime::containerd::process;
+use runtime::containerd::process::Containerd;
+use server::{NodeService, http_endpoints};
+use volumes::csi::registry;
+use volumes::object_cache;
 
 /// Users that may ask us for logs, exec and the like, beside the group `system:masters`.
 const CALLERS: &[&str] = &["kube-apiserver", "kube-apiserver-kubelet-client"];
@@ -90,7 +75,7 @@ const CALLERS: &[&str] = &["kube-apiserver", "kube-apiserver-kubelet-client"];
 /// When the configuration cannot be used or containerd cannot be started.
 pub async fn run(config: Config, ctx: Context) -> anyhow::Result<()> {
     let tls = config.tls.client()?.context("tls.ca: the API server's authority is needed")?;
-    let channel = daemon::channel::connect(&config.server, Some(&tls))?;
+    let channel = daemon::net::channel::connect(&config.server, Some(&tls))?;
     let serving = config.serving.server()?.context("serving.cert: a certificate is needed")?;
     let service = start(&config, channel, &ctx).await?;
     ctx.health.started();
@@ -117,7 +102,7 @@ async fn answer(
     ctx: Context,
 ) -> anyhow::Result<()> {
     anyhow::ensure!(serving.client_ca.is_some(), "serving.ca: callers' authority is needed");
-    let listener = daemon::serve::bind(address, true).await?;
+    let listener = daemon::net::server::bind(address, true).await?;
     let (reporter, health) = tonic_health::server::health_reporter();
     reporter.set_serving::<NodeServer<NodeService>>().await;
     let reflection = daemon::reflection_service(
@@ -135,12 +120,12 @@ async fn answer(
             if kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc")) {
                 return routes.call(request).await;
             }
-            Ok(pages::answer(service, request).await)
+            Ok(http_endpoints::answer(service, request).await)
         }
     });
     // Who asks for pages may have a token instead of a certificate.
     let serving = ServerTls { client_required: false, ..serving.clone() };
-    daemon::serve::serve(listener, Some(serving.config()?), either, ctx).await
+    daemon::net::server::serve(listener, Some(serving.config()?), either, ctx).await
 }
 
 /// Lets only the API server in.
@@ -178,7 +163,7 @@ pub fn private_containerd(config: &Config) -> Containerd {
 ///
 /// # Errors
 /// When no runtime answers there.
-pub async fn images_here(config: &Config, ctx: &Context) -> anyhow::Result<images::ImageService> {
+pub async fn images_here(config: &Config, ctx: &Context) -> anyhow::Result<import::ImageService> {
     let socket = match config.containerd_address.as_str() {
         "" => private_containerd(config).socket(),
         given => PathBuf::from(given),
@@ -186,7 +171,7 @@ pub async fn images_here(config: &Config, ctx: &Context) -> anyhow::Result<image
     let channel = runtime::channel(&socket);
     anyhow::ensure!(runtime::answers(&channel).await, "no containerd at {}", socket.display());
     let scratch = config.data_dir.join("exec");
-    Ok(images::ImageService::new(Runtime::new(channel), ctx.clone(), scratch))
+    Ok(import::ImageService::new(Runtime::new(channel), ctx.clone(), scratch))
 }
 
 /// Removes a stopped agent's pods, containerd process, mounts and cgroups from the host.
@@ -209,11 +194,11 @@ async fn remove_pods_and_mounts(config: &Config) -> anyhow::Result<()> {
     end_pods(config).await.context("remove cgroups")?;
 
     for dir in ["pods", "plugins"] {
-        containerd::unmount_inside(&config.data_dir.join(dir))?;
+        process::unmount_inside(&config.data_dir.join(dir))?;
     }
 
-    drivers::unshare(&config.data_dir).context("unmount the node's directory")?;
-    drivers::purge(&config.data_dir).context("remove the link to the node's directory")
+    registry::unshare(&config.data_dir).context("unmount the node's directory")?;
+    registry::purge(&config.data_dir).context("remove the link to the node's directory")
 }
 
 /// Takes what is ours out of a containerd that is not: pods and the network's configuration.
@@ -247,9 +232,9 @@ async fn end_pods(config: &Config) -> anyhow::Result<()> {
         Err(error) => return Err(error).context("list pods"),
     };
     // The runtime may be gone that knew which.
-    let roots = [config.cgroup_root.clone(), cgroup::slice::named(&config.cgroup_root)];
+    let roots = [config.cgroup_root.clone(), cgroup::systemd::named(&config.cgroup_root)];
     for uid in pods {
-        log_links::remove(&config.logs(), &uid).context("remove logs")?;
+        symlinks::remove(&config.logs(), &uid).context("remove logs")?;
         for path in roots.iter().flat_map(|root| cgroup::of_pod(root, &uid)) {
             cgroup::end(&path).await.with_context(|| path.clone())?;
         }
@@ -288,7 +273,7 @@ async fn join(config: &Config, channel: Channel, ctx: &Context) -> anyhow::Resul
     let machine = Machine::read(&config.data_dir);
     let events = Recorder::start(client.clone(), "kubelet", &name, ctx);
     bound_pods(&mut settings, &runtime, &machine, &events).await?;
-    let mut facts = node::facts(&settings, &machine);
+    let mut facts = node_status::facts(&settings, &machine);
     facts.image_dir = runtime.image_dir().await.unwrap_or(facts.image_dir);
     facts.runtime = runtime.health().await?.version.split("://").take(1).collect();
     let pods = config.data_dir.join("pods");
@@ -298,7 +283,7 @@ async fn join(config: &Config, channel: Channel, ctx: &Context) -> anyhow::Resul
             std::fs::set_permissions(&pods, std::os::unix::fs::PermissionsExt::from_mode(0o750))
         })
         .with_context(|| format!("create {}", pods.display()))?;
-    let drivers = Arc::new(drivers::Drivers::new(&config.data_dir));
+    let drivers = Arc::new(registry::Drivers::new(&config.data_dir));
     let mut volumes = volumes::Volumes::new(
         pods,
         client.clone(),
@@ -310,11 +295,11 @@ async fn join(config: &Config, channel: Channel, ctx: &Context) -> anyhow::Resul
     volumes.events = Some(events.clone());
     let kept = settings.reserve.memory(machine.memory_bytes);
     let shared = Shared {
-        devices: Arc::new(devices::Devices::new(config.device_plugins())),
-        claims: Arc::new(claims::Claims::open(&config.data_dir, client.clone(), &name)?),
-        pins: Arc::new(pins::Pins::open(&config.data_dir, config.machine()?, kept)?),
+        devices: Arc::new(device_manager::Devices::new(config.device_plugins())),
+        claims: Arc::new(dra::Claims::open(&config.data_dir, client.clone(), &name)?),
+        pins: Arc::new(state::Pins::open(&config.data_dir, config.machine()?, kept)?),
         events,
-        reporter: report::Reporter::start(client.clone(), ctx),
+        reporter: status_manager::Reporter::start(client.clone(), ctx),
         volumes,
         client,
         cache,
@@ -324,14 +309,14 @@ async fn join(config: &Config, channel: Channel, ctx: &Context) -> anyhow::Resul
         owners: Mutex::new(HashMap::new()),
         inboxes: Mutex::default(),
         watches: Mutex::default(),
-        config_maps: referenced::Interner::default(),
-        secrets: referenced::Interner::default(),
+        config_maps: object_cache::Interner::default(),
+        secrets: object_cache::Interner::default(),
         forgotten: Mutex::default(),
         weights: Mutex::default(),
         admitted: Mutex::default(),
-        statics: statics::Statics::new(&config.static_pods_dir, &name, ctx.clock.now()),
-        images: image_gc::Images::new(config.image_limits()),
-        pulls: pulls::Pulls::new(&config.data_dir, config.max_parallel_image_pulls),
+        statics: static_pods::Statics::new(&config.static_pods_dir, &name, ctx.clock.now()),
+        images: gc::Images::new(config.image_limits()),
+        pulls: puller::Pulls::new(&config.data_dir, config.max_parallel_image_pulls),
         probed: Arc::default(),
         leaving: tokio::sync::watch::Sender::new(false),
         short: tokio::sync::watch::Sender::new(Vec::new()),
@@ -342,13 +327,13 @@ async fn join(config: &Config, channel: Channel, ctx: &Context) -> anyhow::Resul
 
 /// Makes the cgroup of all pods, in the way that the runtime has with cgroups.
 async fn bound_pods(
-    settings: &mut node::Settings,
+    settings: &mut node_status::Settings,
     runtime: &Runtime,
     machine: &Machine,
     events: &Recorder,
 ) -> anyhow::Result<()> {
     if runtime.wants_slices().await? {
-        settings.cgroup_root = cgroup::slice::named(&settings.cgroup_root);
+        settings.cgroup_root = cgroup::systemd::named(&settings.cgroup_root);
     }
     if let Err(error) = cgroup::may_swap(&settings.cgroup_root, settings.may_swap) {
         tracing::warn!(%error, "the kernel does not say whether pods may swap");
@@ -357,7 +342,7 @@ async fn bound_pods(
         tracing::warn!(%error, "the kernel does not hold pods together to what they may have");
     } else {
         let text = "Updated Node Allocatable limit across pods";
-        events.record(image_gc::of_node(&settings.name), "Normal", "NodeAllocatableEnforced", text);
+        events.record(gc::of_node(&settings.name), "Normal", "NodeAllocatableEnforced", text);
     }
     Ok(())
 }
@@ -365,9 +350,9 @@ async fn bound_pods(
 /// Starts the parts that keep a node, and returns the service that the API server calls.
 fn keep(
     config: &Config,
-    settings: node::Settings,
+    settings: node_status::Settings,
     shared: Arc<Shared>,
-    drivers: Arc<drivers::Drivers>,
+    drivers: Arc<registry::Drivers>,
     cni: PathBuf,
     ctx: &Context,
 ) -> NodeService {
@@ -375,19 +360,20 @@ fn keep(
         (shared.runtime.clone(), shared.client.clone(), shared.cache.clone());
     let (node, dir) = (settings.name.clone(), config.data_dir.clone());
     Agent::start(shared.clone(), &dir, ctx);
-    ctx.tasks.endless("images", image_gc::keep(shared.clone()));
+    ctx.tasks.endless("images", gc::keep(shared.clone()));
     ctx.tasks.part("device plugins", shared.devices.clone().run(ctx.clone()));
     ctx.tasks.part("news of plugins", shared.clone().tell_of_plugins());
     ctx.tasks.part("claims", shared.claims.clone().run(ctx.clone()));
     ctx.tasks.endless("processors", shared.pins.clone().run(runtime.clone()));
     let grace = config.shutdown_grace();
     if grace.all_s > 0 {
-        ctx.tasks.part("shutdown", shutdown::run(shared.clone(), grace, ctx.clone()));
+        ctx.tasks.part("shutdown", node_shutdown::run(shared.clone(), grace, ctx.clone()));
     }
     let claims = shared.claims.clone();
-    let registry = plugins::Plugins { client: client.clone(), node: node.clone(), drivers, claims };
+    let registry =
+        plugin_manager::Plugins { client: client.clone(), node: node.clone(), drivers, claims };
     ctx.tasks.part("plugins", Arc::new(registry).run(dir.clone(), ctx.clone()));
-    let keeper = node::run(
+    let keeper = node_status::run(
         settings,
         runtime.clone(),
         client.clone(),
@@ -405,7 +391,7 @@ fn keep(
     ctx.tasks.part("volumes", volumes::reclaim::run(client.clone(), node, ctx.clone()));
     let logs = PathBuf::from(config.logs());
     let most = (u64::from(config.container_log_max_size_mib) << 20, config.container_log_max_files);
-    ctx.tasks.part("log rotation", rotate::run(logs, most, runtime.clone(), ctx.clone()));
+    ctx.tasks.part("log rotation", rotation::run(logs, most, runtime.clone(), ctx.clone()));
     let facts = shared.node.clone();
     let mut service =
         NodeService::new(runtime, client, cache, ctx.clone(), dir.join("exec"), facts);
@@ -419,7 +405,7 @@ fn keep(
 /// The runtime with our images in it, and where its CNI configuration goes.
 async fn runtime(config: &Config) -> anyhow::Result<(Runtime, PathBuf)> {
     // Before containerd mounts anything there.
-    if let Err(error) = drivers::share(&config.data_dir) {
+    if let Err(error) = registry::share(&config.data_dir) {
         tracing::info!(%error, "the node's directory is no shared mount: mounts do not propagate");
     }
     let own = private_containerd(config);
@@ -427,7 +413,7 @@ async fn runtime(config: &Config) -> anyhow::Result<(Runtime, PathBuf)> {
     let channel = if config.containerd_address.is_empty() {
         cni::complete(&own.cni_bin_dir, &config.cni_bin_dir).context("copy the CNI plugins")?;
         let channel = own.start().await?;
-        images::end_leases(&channel).await.context("end old leases")?;
+        import::end_leases(&channel).await.context("end old leases")?;
         channel
     } else {
         runtime::channel(given)
@@ -437,11 +423,11 @@ async fn runtime(config: &Config) -> anyhow::Result<(Runtime, PathBuf)> {
         return Ok((runtime.clone(), cni_dir(config, &runtime).await?));
     }
     for (image, program) in
-        [(images::PAUSE_IMAGE, "ironclad-pause"), (images::DEMO_IMAGE, "ironclad-demo")]
+        [(import::PAUSE_IMAGE, "ironclad-pause"), (import::DEMO_IMAGE, "ironclad-demo")]
     {
         let path = config.program(program);
         if path.exists() {
-            images::ensure_packed(&channel, image, &path).await?;
+            import::ensure_packed(&channel, image, &path).await?;
         } else {
             tracing::warn!(path = %path.display(), image, "no such program: the image is not made");
         }
@@ -453,7 +439,7 @@ async fn runtime(config: &Config) -> anyhow::Result<(Runtime, PathBuf)> {
     let (_, pause) = runtime.configured().await?;
     let program = config.program("ironclad-pause");
     if !pause.is_empty() && program.exists() && runtime.image(&pause).await?.is_none() {
-        images::ensure_packed(&channel, &pause, &program).await?;
+        import::ensure_packed(&channel, &pause, &program).await?;
     }
     let cni = cni_dir(config, &runtime).await?;
     Ok((runtime, cni))

@@ -3,6 +3,10 @@
 //! A line is `<time> <stdout|stderr> <F|P> <text>`; `P` is a part of a line that goes on in the next
 //! one. What is asked and how lines are shown is pure; `Reader` has the file.
 
+pub(crate) mod rotation;
+pub(crate) mod symlinks;
+pub(crate) mod termination_message;
+
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
 use std::os::unix::fs::MetadataExt;

@@ -4,24 +4,20 @@
 //! is asked for, `env` its variables, `resources` its share of the machine, `topology` what of it is its own alone, `claims` its devices.
 //! None of them does I/O.
 
-pub mod admit;
+pub mod admission;
 pub mod backoff;
-pub mod claims;
-pub mod cpus;
 pub mod env;
 pub mod env_file;
-pub mod evict;
+pub mod eviction;
 pub mod expansion;
 pub mod limits;
-pub mod login;
-pub mod preempt;
-pub mod probe;
+pub mod preemption;
+pub mod probe_results;
 pub mod resources;
 pub mod restart;
-pub mod spec;
+pub mod runtime_config;
 pub mod status;
 pub mod sync;
-pub mod topology;
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -166,7 +162,7 @@ pub struct Local {
     /// Back-off of each container, by name.
     pub backoff: HashMap<String, backoff::Backoff>,
     /// Probe verdicts, by container id.
-    pub probes: HashMap<String, probe::Verdicts>,
+    pub probes: HashMap<String, probe_results::Verdicts>,
     /// What failed when a container was last started, by name.
     pub waiting: BTreeMap<String, Waiting>,
     /// Containers whose start failed are not tried again before, by name.
@@ -178,7 +174,7 @@ pub struct Local {
     /// The share of the machine that containers were given since they began, by id.
     pub resized: HashMap<String, String>,
     /// Why the pod does not get the resources it asks for now.
-    pub resize_refused: Option<admit::Refusal>,
+    pub resize_refused: Option<admission::Refusal>,
     /// What went wrong when its resources were changed.
     pub resize_error: Option<String>,
     /// Whether its devices are well, by container name.

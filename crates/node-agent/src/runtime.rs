@@ -3,9 +3,10 @@
 //! Only this module names CRI types; `messages` has the translation. What containerd does better than CRI is in `process`, and
 //! what stands in for that with other runtimes in `plain`.
 
-mod messages;
-mod plain;
-mod process;
+pub(crate) mod cdi;
+pub mod containerd;
+mod convert;
+mod generic;
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
@@ -21,13 +22,13 @@ use wire::cri::image_service_client::ImageServiceClient;
 use wire::cri::runtime_service_client::RuntimeServiceClient;
 
 use crate::pod::resources::Limits;
-use crate::pod::spec::{ContainerWish, SandboxWish};
+use crate::pod::runtime_config::{ContainerWish, SandboxWish};
 use crate::pod::{Container, RuntimePod, Sandbox};
-use messages::{
+pub use containerd::events::Event;
+use convert::{
     POD_NAME, POD_NAMESPACE, POD_UID, container, container_config, image, limits, sandbox_config,
     time, usage,
 };
-pub use process::Event;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -421,7 +422,7 @@ impl Runtime {
         if !self.has_stray_task(&removed) {
             return gone_is_fine(removed);
         }
-        let discarded = crate::tasks::discard(&self.channel, id).await;
+        let discarded = containerd::exec::discard(&self.channel, id).await;
         discarded.map_err(|error| Status::unknown(format!("end a stray task: {error:#}")))?;
         gone_is_fine(self.runtime.clone().remove_container(soon(request)).await)
     }

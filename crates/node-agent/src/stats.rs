@@ -279,7 +279,7 @@ pub fn summary(node: &str, sample: &Sample, before: Option<&Sample>, traffic: &[
         let used = then.filter(|_| passed > 0.0).map(|then| now.saturating_sub(then))?;
         Some((used as f64 / passed) as u64)
     };
-    let at = api::time::format(sample.at);
+    let at = apimachinery::time::format(sample.at);
     let cpu = |total: u64, then: Option<u64>| {
         json!({"time": at, "usageNanoCores": rate(total, then).unwrap_or(0),
             "usageCoreNanoSeconds": total})

@@ -3,25 +3,25 @@
 //! What is in a volume is decided in `fill`, how it changes at once is `atomic`. A pod's volumes are
 //! below `<root>/<uid>/volumes`, under the names the kubelet gives them.
 
-pub mod atomic;
-mod claim;
-mod csi;
+pub mod atomic_writer;
+mod cluster_trust_bundle;
+pub mod csi;
 mod expand;
-pub mod fill;
 mod image;
 mod nfs;
-mod open;
+pub(crate) mod object_cache;
+pub mod projected;
+mod pvc;
 pub mod quota;
 pub mod reclaim;
-mod trust;
-pub(crate) mod usage;
+pub(crate) mod stats;
+mod subpath;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::fs;
-use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileTypeExt, PermissionsExt, chown};
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
+use std::{fs, io};
 
 use client::{Client, Key, Recorder};
 use daemon::{Clock, Context, Tasks};
@@ -35,15 +35,15 @@ use nix::mount::{MsFlags, mount};
 use parking_lot::Mutex;
 use tonic::transport::Channel;
 
-use crate::containerd::unmount_below;
-use crate::drivers::Drivers;
 use crate::pod::env::{self, Sources};
 use crate::pod::limits::SetupError;
-use crate::pod::spec::{Device, Mount, NodeFacts, Propagation, recursive};
+use crate::pod::runtime_config::{Device, Mount, NodeFacts, Propagation, recursive};
 use crate::pod::{Waiting, name, namespace, uid};
-use fill::{Kind, Medium, Tokens, fs_group};
-pub use open::env_files;
+use crate::runtime::containerd::process::unmount_below;
+use csi::registry::Drivers;
+use projected::{Kind, Medium, Tokens, fs_group};
 use quota::ProjectionQuota;
+pub use subpath::env_files;
 
 /// Where images are mounted, below a pod's directory.
 const IMAGES: &str = "volumes/kubernetes.io~image";
@@ -127,7 +127,9 @@ pub fn changes(pod: &Pod) -> bool {
 pub fn is_polled(pod: &Pod) -> bool {
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
     let claims = |v: &Volume| v.persistent_volume_claim.is_some() || v.ephemeral.is_some();
-    volumes.into_iter().any(|v| v.csi.is_some() || claims(v) || fill::bundles(v).next().is_some())
+    volumes
+        .into_iter()
+        .any(|v| v.csi.is_some() || claims(v) || projected::bundles(v).next().is_some())
 }
 
 /// Whether a volume's files come from the cluster; such volumes are mounted read-only.
@@ -246,7 +248,7 @@ impl Volumes {
         sources: &Sources,
         quota: &mut ProjectionQuota,
     ) -> Result<PathBuf, SetupError> {
-        if let Some(claim) = claim::named(pod, volume) {
+        if let Some(claim) = pvc::named(pod, volume) {
             return Ok(self.claimed(pod, volume, &claim).await?);
         }
         if let Some(source) = &volume.nfs {
@@ -256,7 +258,8 @@ impl Volumes {
             return Ok(self.or_as_before(pod, volume, self.publish(pod, &source).await)?);
         }
         let tokens = self.tokens(pod, volume).await.map_err(SetupError::from);
-        match tokens.and_then(|tokens| fill::kind(pod, volume, node, sources, &tokens, quota)) {
+        match tokens.and_then(|tokens| projected::kind(pod, volume, node, sources, &tokens, quota))
+        {
             Ok(Kind::Host { path, of }) => Ok(self.or_as_before(
                 pod,
                 volume,
@@ -269,7 +272,7 @@ impl Volumes {
                 let dir = self.filled(pod, volume);
                 if dir.is_some() && matches!(error, SetupError::TooLarge(_)) {
                     let message = format!("The volume is not updated: {error}");
-                    self.say(client::act::reference(pod), "Warning", "FailedMount", &message);
+                    self.say(client::plan::reference(pod), "Warning", "FailedMount", &message);
                 }
                 dir.ok_or(error)
             }
@@ -294,7 +297,7 @@ impl Volumes {
     /// Where a volume is that has got its files before.
     fn filled(&self, pod: &Pod, volume: &Volume) -> Option<PathBuf> {
         let kinds = fs::read_dir(self.dir(uid(pod)).join("volumes")).ok()?.flatten();
-        kinds.map(|kind| kind.path().join(&volume.name)).find(|dir| atomic::is_filled(dir))
+        kinds.map(|kind| kind.path().join(&volume.name)).find(|dir| atomic_writer::is_filled(dir))
     }
 
     /// Mounts an image that the node has as a volume; returns where.
@@ -338,21 +341,21 @@ impl Volumes {
 
     /// Has what is behind a claim on this node.
     async fn claim(&self, pod: &Pod, volume: &Volume, claim: &str) -> Result<Claimed, String> {
-        let (of_claim, found) = claim::bound(&self.client, pod, volume, claim).await?;
-        claim::fits(pod, volume, claim::is_block(&found))?;
+        let (of_claim, found) = pvc::bound(&self.client, pod, volume, claim).await?;
+        pvc::fits(pod, volume, pvc::is_block(&found))?;
         let about = found.spec.as_ref();
         if let Some(mut source) = about.and_then(|spec| spec.nfs.clone()) {
-            source.read_only = Some(source.read_only == Some(true) || claim::is_read_only(volume));
+            source.read_only = Some(source.read_only == Some(true) || pvc::is_read_only(volume));
             let options = about.and_then(|spec| spec.mount_options.as_deref()).unwrap_or_default();
             let path = self.share(pod, &volume.name, &source, options).await?;
             return Ok(Claimed { path, bytes: None });
         }
-        let Some(source) = csi::Source::behind(&found, claim::is_read_only(volume)) else {
-            let kind = claim::behind(&found)?;
+        let Some(source) = csi::Source::behind(&found, pvc::is_read_only(volume)) else {
+            let kind = pvc::behind(&found)?;
             let files = matches!(kind, Kind::Local { .. });
             let path = self.make(pod, volume, kind).map_err(|error| error.to_string())?;
             if files {
-                let group = fs_group(pod).filter(|_| !claim::is_read_only(volume));
+                let group = fs_group(pod).filter(|_| !pvc::is_read_only(volume));
                 self.give(pod, &volume.name, &path, group).await?;
             }
             return Ok(Claimed { path, bytes: None });
@@ -380,7 +383,7 @@ impl Volumes {
         if let Some(group) = group {
             // There can be millions of files.
             let (at, pod) = (at.to_owned(), pod.clone());
-            let given = self.tasks.blocking(move || claim::give(&at, group, &pod)).await;
+            let given = self.tasks.blocking(move || pvc::give(&at, group, &pod)).await;
             given.map_err(io::Error::other).flatten().map_err(|error| error.to_string())?;
         }
         let note = self.dir(uid(pod)).join(GIVEN).join(volume);
@@ -390,7 +393,7 @@ impl Volumes {
     fn make(&self, pod: &Pod, volume: &Volume, kind: Kind) -> io::Result<PathBuf> {
         let plugin = match &kind {
             Kind::Host { path, of } => return host_path(path, of),
-            Kind::Local { path, ours } => return claim::local(path, *ours),
+            Kind::Local { path, ours } => return pvc::local(path, *ours),
             Kind::Empty { .. } => "empty-dir",
             Kind::Files(_) if volume.config_map.is_some() => "configmap",
             Kind::Files(_) if volume.secret.is_some() => "secret",
@@ -403,14 +406,15 @@ impl Volumes {
             Kind::Files(files) => {
                 // What may be secret never reaches the disk. Pods that have it there from an older agent keep it: they would
                 // see no change of what is mounted above.
-                let is_new = fs::read_link(dir.join(atomic::DATA)).is_err() && !is_mounted(&dir)?;
+                let is_new =
+                    fs::read_link(dir.join(atomic_writer::DATA)).is_err() && !is_mounted(&dir)?;
                 if volume.config_map.is_none() && is_new {
                     fs::create_dir_all(&dir)?;
                     in_memory(&dir, "")?;
                 }
                 let stamp = self.clock.now().strftime("%Y_%m_%d_%H_%M_%S.%9f").to_string();
-                atomic::write(&dir, &files, fs_group(pod), &stamp)?;
-                atomic::make_room(&dir, &volume.name, pod)?;
+                atomic_writer::write(&dir, &files, fs_group(pod), &stamp)?;
+                atomic_writer::make_room(&dir, &volume.name, pod)?;
             }
             Kind::Empty { medium, bytes }
                 if !dir.exists() || (medium != Medium::Disk && !is_mounted(&dir)?) =>
@@ -446,7 +450,7 @@ impl Volumes {
             let volume = volumes().find(|v| v.name == wanted.name);
             let given = volume.is_some_and(is_given);
             let image = volume.is_some_and(|volume| volume.image.is_some());
-            let only_read = given || image || volume.is_some_and(claim::is_read_only);
+            let only_read = given || image || volume.is_some_and(pvc::is_read_only);
             let path = part(base, wanted, env, image, || subs.join(at.to_string()));
             let path = path.map_err(|error| {
                 failed(format!(
@@ -540,7 +544,7 @@ impl Volumes {
 
     async fn tokens(&self, pod: &Pod, volume: &Volume) -> Result<Tokens, String> {
         let mut tokens = Tokens::new();
-        for wanted in fill::tokens(volume) {
+        for wanted in projected::tokens(volume) {
             let key = format!("{}/{}", volume.name, wanted.path);
             let now = self.clock.now();
             let held =
@@ -556,8 +560,8 @@ impl Volumes {
             };
             tokens.insert(wanted.path.clone(), token.text);
         }
-        for wanted in fill::bundles(volume) {
-            let certificates = trust::certificates(&self.client, wanted).await?;
+        for wanted in projected::bundles(volume) {
+            let certificates = cluster_trust_bundle::certificates(&self.client, wanted).await?;
             tokens.extend(certificates.map(|text| (wanted.path.clone(), text)));
         }
         Ok(tokens)
@@ -628,7 +632,7 @@ pub fn devices(
             message: format!("volume {:?} not found in the pod", wanted.name),
         };
         let path = made.get(&wanted.name).ok_or_else(missing)?;
-        let read_only = volumes().any(|v| v.name == wanted.name && claim::is_read_only(v));
+        let read_only = volumes().any(|v| v.name == wanted.name && pvc::is_read_only(v));
         Ok(Device {
             host_path: path.to_string_lossy().into_owned(),
             container_path: wanted.device_path.clone(),
@@ -713,8 +717,8 @@ fn part(
         (_, Some(path)) if !path.is_empty() => path.clone(),
         _ => return Ok(volume.to_owned()),
     };
-    let found = open::sub_path(volume, &below, given)?;
-    open::mount_at(found, &place()).map_err(|error| error.to_string())?;
+    let found = subpath::sub_path(volume, &below, given)?;
+    subpath::mount_at(found, &place()).map_err(|error| error.to_string())?;
     Ok(place())
 }
 

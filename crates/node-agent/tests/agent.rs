@@ -9,7 +9,8 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use daemon::{Clock, Context};
 use libtest_mimic::{Arguments, Failed, Trial};
-use node_agent::{Config, images};
+use node_agent::Config;
+use node_agent::images::import;
 use serde_json::{Value, json};
 use testkit::fake_api::FakeApi;
 use tokio_util::sync::CancellationToken;
@@ -116,7 +117,7 @@ impl Running {
 fn pod(name: &str, container: Value) -> Value {
     let mut container = container;
     container["name"] = json!("demo");
-    container["image"] = json!(images::DEMO_IMAGE);
+    container["image"] = json!(import::DEMO_IMAGE);
     container["imagePullPolicy"] = json!("IfNotPresent");
     json!({
         "apiVersion": "v1", "kind": "Pod",
@@ -335,7 +336,7 @@ async fn pressed(api: &FakeApi, config: &Config) -> anyhow::Result<()> {
     let amounts = json!({"cpu": "1", "memory": "32Mi"});
     let resources = json!({"limits": amounts, "requests": amounts});
     let mut own = pod("own", json!({"resources": resources}));
-    let looks = json!({"name": "looks", "image": images::DEMO_IMAGE, "imagePullPolicy": "IfNotPresent",
+    let looks = json!({"name": "looks", "image": import::DEMO_IMAGE, "imagePullPolicy": "IfNotPresent",
         "resources": resources, "args": ["cat", "/proc/self/status"]});
     own["spec"]["initContainers"] = json!([looks]);
     api.put("", "pods", own);

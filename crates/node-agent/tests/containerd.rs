@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use libtest_mimic::{Arguments, Failed, Trial};
-use node_agent::cni;
-use node_agent::containerd::{Containerd, unmount_below};
-use node_agent::images;
+use node_agent::host::cni;
+use node_agent::images::import;
 use node_agent::pod::State;
-use node_agent::pod::spec::{ContainerWish, Dns, Profile, SandboxWish, Security};
+use node_agent::pod::runtime_config::{ContainerWish, Dns, Profile, SandboxWish, Security};
+use node_agent::runtime::containerd::exec::{Command, Process};
+use node_agent::runtime::containerd::process::{Containerd, unmount_below};
 use node_agent::runtime::{Event, Runtime};
-use node_agent::tasks::{Command, Process};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 const CNI_BIN: &str = "/usr/lib/cni";
@@ -69,7 +69,7 @@ async fn whole() -> anyhow::Result<()> {
     let outcome = pod(&containerd, scratch.path()).await;
     let stopped = containerd.stop(true).await;
     unmount_below(scratch.path())?;
-    node_agent::cgroup::remove("/ironclad-test")?;
+    node_agent::host::cgroup::remove("/ironclad-test")?;
     outcome?;
     stopped?;
     ensure!(!containerd.dir.exists(), "files are left");
@@ -123,10 +123,10 @@ async fn pod(containerd: &Containerd, scratch: &Path) -> anyhow::Result<()> {
     let channel = containerd.start().await?;
     let range = ["10.213.7.0/24".to_owned()];
     cni::write(&containerd.cni_dir, &cni::config(&range, None, &containerd.cni_state_dir()))?;
-    images::ensure_packed(&channel, images::PAUSE_IMAGE, &image("ironclad-pause")).await?;
-    images::ensure_packed(&channel, images::DEMO_IMAGE, &image("ironclad-demo")).await?;
+    import::ensure_packed(&channel, import::PAUSE_IMAGE, &image("ironclad-pause")).await?;
+    import::ensure_packed(&channel, import::DEMO_IMAGE, &image("ironclad-demo")).await?;
     let runtime = Runtime::new(channel);
-    let found = wait_for(async || Ok(runtime.image(images::DEMO_IMAGE).await?)).await?;
+    let found = wait_for(async || Ok(runtime.image(import::DEMO_IMAGE).await?)).await?;
     wait_for(async || Ok(runtime.health().await?.trouble.is_empty().then_some(()))).await?;
 
     let wish = sandbox(scratch);

@@ -8,11 +8,12 @@ use anyhow::{Context as _, ensure};
 use client::Cache;
 use daemon::Context;
 use libtest_mimic::{Arguments, Failed, Trial};
-use node_agent::containerd::{Containerd, unmount_below};
-use node_agent::pod::spec::{ContainerWish, NodeFacts, Profile, SandboxWish, Security};
+use node_agent::host::{cgroup, cni};
+use node_agent::images::import;
+use node_agent::pod::runtime_config::{ContainerWish, NodeFacts, Profile, SandboxWish, Security};
 use node_agent::runtime::Runtime;
-use node_agent::serve::NodeService;
-use node_agent::{cgroup, cni, images};
+use node_agent::runtime::containerd::process::{Containerd, unmount_below};
+use node_agent::server::NodeService;
 use tokio_stream::StreamExt;
 use tokio_util::sync::CancellationToken;
 use wire::apiserver as pb;
@@ -89,16 +90,18 @@ async fn served(containerd: &Containerd, scratch: &Path, ctx: &Context) -> anyho
     let channel = containerd.start().await?;
     let range = ["10.213.8.0/24".to_owned()];
     cni::write(&containerd.cni_dir, &cni::config(&range, None, &containerd.cni_state_dir()))?;
-    images::ensure_packed(&channel, images::PAUSE_IMAGE, &image("ironclad-pause")).await?;
-    images::ensure_packed(&channel, images::DEMO_IMAGE, &image("ironclad-demo")).await?;
+    import::ensure_packed(&channel, import::PAUSE_IMAGE, &image("ironclad-pause")).await?;
+    import::ensure_packed(&channel, import::DEMO_IMAGE, &image("ironclad-demo")).await?;
     let runtime = Runtime::new(channel);
-    let found = wait_for(async || Ok(runtime.image(images::DEMO_IMAGE).await?)).await?;
+    let found = wait_for(async || Ok(runtime.image(import::DEMO_IMAGE).await?)).await?;
     wait_for(async || Ok(runtime.health().await?.trouble.is_empty().then_some(()))).await?;
     let id = start_pod(&runtime, scratch, &found.id).await?;
 
     let node = NodeFacts { name: "n1".into(), ..NodeFacts::default() };
-    let api =
-        client::Client::new(daemon::channel::in_memory(tonic::service::Routes::default(), ()), "t");
+    let api = client::Client::new(
+        daemon::net::channel::in_memory(tonic::service::Routes::default(), ()),
+        "t",
+    );
     let dir = scratch.join("exec");
     let service = NodeService::new(
         runtime.clone(),
@@ -109,7 +112,7 @@ async fn served(containerd: &Containerd, scratch: &Path, ctx: &Context) -> anyho
         node,
     );
     let routes = tonic::service::Routes::new(service.server());
-    let client = NodeClient::new(daemon::channel::in_memory(routes, ()));
+    let client = NodeClient::new(daemon::net::channel::in_memory(routes, ()));
 
     logs(client.clone()).await.context("logs")?;
     exec(client.clone()).await.context("exec")?;

@@ -4,14 +4,13 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv6Addr};
 
 use anyhow::{Context as _, ensure};
-use daemon::tls::TlsFiles;
+use daemon::net::tls::TlsFiles;
 use serde::{Deserialize, Serialize};
 
-use crate::ipvs;
-use crate::mode::Mode;
+use crate::linux::routes::parse_cidr;
 use crate::model::{Address, Cidr};
 use crate::protected_ports::{DEFAULT_PORTS, Port};
-use crate::routes::parse_cidr;
+use crate::proxier::{Mode, ipvs};
 
 /// Settings of `ironclad-proxy`.
 #[derive(Debug, Clone, Serialize, Deserialize)]

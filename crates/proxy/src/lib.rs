@@ -14,43 +14,36 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use client::act::reference;
-use client::cache::service_of;
+use client::informer::service_of;
+use client::plan::reference;
 use client::{Cache, Client, Key, Recorder, Select};
 use daemon::{Backoff, Channel, Context, Running};
 use k8s_openapi::api::core::v1::{Node, ObjectReference, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
-mod announce;
-mod changes;
 mod config;
-pub mod conntrack;
-pub mod fronts;
-mod guard;
-mod health;
-pub mod host_ports;
-mod ipvs;
-pub mod mode;
+mod failure_detector;
+mod healthcheck;
+pub mod linux;
+mod load_balancer;
 pub mod model;
-mod netlink;
-pub mod network;
-pub mod nft;
-pub mod policy;
+pub mod network_policy;
+pub mod pod_network;
 mod port_protector;
+mod predicates;
 mod protected_ports;
-mod relay;
-pub mod routes;
-pub mod ruleset;
-mod service_limits;
-mod silence;
+pub mod proxier;
 
 pub use config::Config;
 use config::Ranges;
-use fronts::Fronts;
-pub use mode::Mode;
-use model::{Address, Model, Place};
+use linux::routes;
+use load_balancer::l2;
+use model::change_tracker::Fronts;
+use model::{Address, Model, Place, host_ports, service_limits};
+use network_policy::controller;
 use parking_lot::Mutex;
 use port_protector::{Change, PortProtector};
+pub use proxier::Mode;
 use tokio::sync::watch;
 
 /// The index of slices by their Service.
@@ -83,7 +76,7 @@ const GATHER: Duration = Duration::from_millis(5);
 /// When the configuration cannot be used.
 pub async fn run(config: Config, ctx: Context) -> anyhow::Result<()> {
     let tls = config.tls.client()?.context("tls.ca: the API server's authority is needed")?;
-    let channel = daemon::channel::connect(&config.server, Some(&tls))?;
+    let channel = daemon::net::channel::connect(&config.server, Some(&tls))?;
     start(&config, channel, ctx).await
 }
 
@@ -100,20 +93,20 @@ async fn forward(config: &Config, channel: Channel, ctx: Context) -> anyhow::Res
     let events = Recorder::start(client.clone(), "kube-proxy", &config.node_name, &ctx);
     let mut protector = PortProtector::new(config, events.clone(), ctx.clock.clone()).await?;
     prepare(config, &client, &events, &ctx).await?;
-    let (mut force, mut force_six) = mode::start(config, &ctx).await?;
+    let (mut force, mut force_six) = proxier::start(config, &ctx).await?;
     let cache = follow(config, client, &ctx);
-    let checks = health::Checks::start(&ctx);
-    let (balancers, balancers_six) = (announce::start(&ctx), announce::start(&ctx));
+    let checks = healthcheck::Checks::start(&ctx);
+    let (balancers, balancers_six) = (l2::start(&ctx), l2::start(&ctx));
     let mut changes = cache.changes();
     let dirty = note(&cache, config.host_ports);
     ctx.shutdown.run_until_cancelled(cache.synced()).await;
     let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MOST);
     let (mut fronts, mut fronts_six, mut last_zone) = (Fronts::default(), Fronts::default(), None);
     let (moved, mut has_moved) = watch::channel(());
-    changes::follow(&cache, &moved, changes::same_node);
+    predicates::follow(&cache, &moved, predicates::same_node);
     let mut nodes = Nodes::new(&cache, config, &protector)?;
     let (mut silences, mut last_silent) =
-        (silence::start(&cache, config, &ctx), Vec::<String>::new());
+        (failure_detector::start(&cache, config, &ctx), Vec::<String>::new());
     // Whether all fronts are served as they should be.
     let mut written = false;
     while !ctx.shutdown.is_cancelled() {
@@ -201,7 +194,8 @@ struct Nodes {
 impl Nodes {
     fn new(cache: &Cache, config: &Config, protector: &PortProtector) -> anyhow::Result<Self> {
         let own = if config.pod_routes { config.node_ips()? } else { Vec::new() };
-        let ways = network::Ways::new(&cache.list(), &config.node_name, &network::links_of(&own)?);
+        let ways =
+            pod_network::Ways::new(&cache.list(), &config.node_name, &pod_network::links_of(&own)?);
         Ok(Self {
             four: addresses(cache).into_iter().chain(protector.remote_addresses()).collect(),
             six: addresses(cache).into_iter().chain(protector.remote_addresses()).collect(),
@@ -349,18 +343,18 @@ async fn prepare(
     }
     if config.pod_routes {
         let (name, own) = (config.node_name.clone(), config.node_ips()?);
-        let keeper = network::run(client.clone(), name, own, ctx.clone());
+        let keeper = pod_network::run(client.clone(), name, own, ctx.clone());
         ctx.tasks.part("pod routes", keeper);
     }
     if config.network_policies {
         let pods = Ranges::parse(&config.pod_cidr)?;
-        let place = guard::Place {
+        let place = controller::Place {
             node: config.node_name.clone(),
             pods,
             mode: config.mode,
             events: events.clone(),
         };
-        let keeper = guard::run(client.clone(), place, ctx.clone());
+        let keeper = controller::run(client.clone(), place, ctx.clone());
         ctx.tasks.part("network policies", keeper);
     }
     Ok(())

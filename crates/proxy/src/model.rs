@@ -1,5 +1,10 @@
 //! What Services ask of a node's packet rules: each address, protocol and port with the pods behind it. Pure.
 
+pub mod change_tracker;
+pub mod host_ports;
+pub mod ruleset;
+pub(crate) mod service_limits;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{Debug, Display};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -9,7 +14,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Service, ServiceSpec};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 
-use crate::service_limits::ServiceLimits;
+use service_limits::ServiceLimits;
 
 /// A transport protocol that can be balanced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -11,9 +11,9 @@ use k8s_openapi::api::core::v1::{Node, ObjectReference};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
 use crate::config::Config;
+use crate::linux::routes::{LOOK_PERIOD, own_addresses};
 use crate::model::{Address, Model};
 use crate::protected_ports::{Conflicts, Port, ProtectedPorts};
-use crate::routes::{LOOK_PERIOD, own_addresses};
 
 const DNS_PORT: u16 = 53;
 const HTTPS_PORT: u16 = 443;

@@ -254,7 +254,8 @@ mod tests {
                 "spec": {"containers": [{"name": "c", "ports": ports}]},
                 "status": {"podIPs": [{"ip": "10.244.0.5"}]},
             });
-            let model = crate::host_ports::asked::<Ipv4Addr>(&serde_json::from_value(pod).unwrap());
+            let model =
+                crate::model::host_ports::asked::<Ipv4Addr>(&serde_json::from_value(pod).unwrap());
 
             assert_eq!(removed(model), expected, "{host_ip}:{port}");
         }

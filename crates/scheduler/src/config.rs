@@ -1,11 +1,14 @@
 //! Settings of the scheduler.
 
+pub mod kube_scheduler;
+pub(crate) mod plugin_args;
+
 use anyhow::Context as _;
-use daemon::tls::TlsFiles;
+use daemon::net::tls::TlsFiles;
 use serde::{Deserialize, Serialize};
 
-use crate::configuration::Configuration;
-use crate::profile::Profiles;
+use crate::framework::profile::Profiles;
+use kube_scheduler::Configuration;
 
 /// Settings of `ironclad-scheduler`.
 #[derive(Debug, Clone, Serialize, Deserialize)]

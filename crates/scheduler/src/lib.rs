@@ -9,35 +9,24 @@
 
 use anyhow::Context as _;
 use client::Client;
-use client::lease::{Election, lead};
+use client::leader_election::{Election, lead};
 use daemon::{Channel, Context, Running};
 use tokio_util::sync::CancellationToken;
 
-mod answer;
-pub mod ask;
-pub mod attach;
-mod bind;
-mod config;
-pub mod configuration;
-pub mod devices;
-pub mod extend;
-pub mod filters;
-pub mod near;
-pub mod news;
-pub mod place;
-pub mod preempt;
-pub mod profile;
+pub mod algorithm;
+pub mod cache;
+pub mod config;
+pub mod event_handlers;
+pub mod explain;
+pub mod extender;
+pub mod framework;
+pub mod plugins;
 pub mod queue;
-pub mod scores;
-pub mod seen;
-pub mod snapshot;
-pub mod spread;
-pub mod volumes;
-pub mod why;
-pub mod world;
+mod schedule_one;
 
 pub use config::Config;
-use configuration::Configuration;
+use config::kube_scheduler::Configuration;
+use explain::server;
 
 /// Runs the scheduler over a socket to the API server.
 ///
@@ -45,7 +34,7 @@ use configuration::Configuration;
 /// When the configuration cannot be used.
 pub async fn run(config: Config, ctx: Context) -> anyhow::Result<()> {
     let tls = config.tls.client()?.context("tls.ca: the API server's authority is needed")?;
-    let channel = daemon::channel::connect(&config.server, Some(&tls))?;
+    let channel = daemon::net::channel::connect(&config.server, Some(&tls))?;
     start(&config, channel, ctx).await
 }
 
@@ -60,9 +49,9 @@ pub fn start(config: &Config, channel: Channel, ctx: Context) -> Running<'_> {
 async fn schedule(config: &Config, channel: Channel, ctx: Context) -> anyhow::Result<()> {
     let client = Client::new(channel.clone(), "kube-scheduler");
     let configuration = config.rules()?;
-    let live = answer::Live::default();
+    let live = server::Live::default();
     let answers =
-        answer::run(channel, client.clone(), configuration.clone(), live.clone(), ctx.clone());
+        server::run(channel, client.clone(), configuration.clone(), live.clone(), ctx.clone());
     ctx.tasks.part("answers", answers);
     ctx.health.started();
     if !config.leader_elect {
@@ -81,12 +70,12 @@ async fn schedule(config: &Config, channel: Channel, ctx: Context) -> anyhow::Re
 async fn work(
     client: Client,
     configuration: Configuration,
-    live: answer::Live,
+    live: server::Live,
     ctx: Context,
     leading: CancellationToken,
 ) {
     // The watches end with leadership.
     let inner = ctx.until(leading.clone());
-    let cache = news::follow(&client, !configuration.extenders.is_empty()).start(&inner);
-    bind::run(client, cache, configuration, live, inner, leading).await;
+    let cache = event_handlers::follow(&client, !configuration.extenders.is_empty()).start(&inner);
+    schedule_one::run(client, cache, configuration, live, inner, leading).await;
 }

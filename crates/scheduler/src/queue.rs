@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use client::Key;
 
-use crate::filters::Plugins;
+use crate::plugins::Plugins;
 
 /// A pod that fits nowhere is tried again at the latest after this, should an event have been missed.
 const RETRY_ANYWAY: Duration = Duration::from_secs(300);
@@ -240,7 +240,7 @@ impl Queue {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::filters::Plugin;
+    use crate::plugins::Plugin;
 
     const S: Duration = Duration::from_secs(1);
     const FIT: Plugins = Plugins::of(&[Plugin::NodeResourcesFit]);

@@ -2,11 +2,11 @@
 //! each plugin gives each of them the same score, and a pod without a place is told the same.
 #![allow(clippy::unwrap_used)] // a test as a whole
 
-use scheduler::ask::Ask;
-use scheduler::filters::Cycle;
-use scheduler::place::{Placement, place};
-use scheduler::scores::{SCORERS, Score, balance, score};
-use scheduler::snapshot::Snapshot;
+use scheduler::algorithm::{Placement, place};
+use scheduler::framework::pod_info::Ask;
+use scheduler::framework::snapshot::Snapshot;
+use scheduler::plugins::Cycle;
+use scheduler::plugins::scores::{SCORERS, Score, balance, score};
 use serde_json::{Value, from_value, json};
 
 fn weighed(score: &Score, ask: &Ask, snapshot: &Snapshot) -> Value {

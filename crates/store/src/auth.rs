@@ -3,6 +3,9 @@
 //!
 //! Error texts are etcd's, since its clients compare them. Knows passwords only as hashes.
 
+pub mod password;
+pub mod tokens;
+
 use std::collections::BTreeMap;
 
 use bytes::Bytes;

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use daemon::tls::TlsFiles;
+use daemon::net::tls::TlsFiles;
 use serde::{Deserialize, Serialize};
 
-use crate::bootstrap::{self, Named};
 use crate::compactor::Keep;
+use crate::membership::bootstrap::{self, Named};
 
 /// Settings of one member.
 #[derive(Debug, Clone, Serialize, Deserialize)]

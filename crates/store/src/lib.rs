@@ -5,44 +5,26 @@
 //! watchers ([`watch`]) and answered; [`threads`] do it. [`state`] and [`snapshot`] keep what memory and log do not.
 //! `mvcc`, `watch`, `node`, `members`, `applied` and `lessor` are pure, and `replica` is but for its log.
 
-pub mod applied;
+pub mod api;
+pub mod apply;
 pub mod auth;
-pub mod backup;
-pub mod block;
-pub mod bootstrap;
+pub mod cmd;
 pub mod compactor;
 pub mod config;
-mod data_dir;
-pub mod engine;
-pub mod etcd;
-pub mod import;
-pub mod join;
 pub mod lessor;
-pub mod log;
-pub mod members;
+pub mod membership;
 pub mod metrics;
 pub mod mvcc;
-pub mod node;
-mod open;
-pub mod password;
-pub mod peer;
-pub mod recovery;
-pub mod replace;
-pub mod replica;
-mod salvage;
-pub mod snapshot;
-mod startup;
-pub mod state;
-pub mod threads;
-pub mod tokens;
-pub mod tools;
+pub mod raft;
+pub mod server;
+pub mod storage;
 pub mod watch;
 
-use daemon::serve::InvalidAuthority;
+use daemon::net::server::InvalidAuthority;
 
 pub use config::Config;
-pub use data_dir::has_data;
-pub use open::{Store, open};
+pub use server::bootstrap::{Store, open};
+pub use storage::data_dir::has_data;
 
 /// The header in which the answer to `Status` has the release of Ironclad. Its field `version` is that of the protocol, by which
 /// clients choose features.
@@ -85,13 +67,18 @@ async fn listen(
         "files" => client.files.server()?.map(|tls| tls.config()).transpose()?,
         _ => None,
     };
-    let listener = daemon::serve::bind(&client.listen, tls.is_some()).await?;
+    let listener = daemon::net::server::bind(&client.listen, tls.is_some()).await?;
     tracing::info!(address = %listener.local_addr()?, "serving clients");
     metrics::register(&ctx.metrics, store.engine());
     let (engine, metrics) = (store.engine().clone(), ctx.metrics.clone());
-    let service = etcd::web::Front::new(store.routes(), engine, metrics);
-    let serving =
-        daemon::serve::serve_with(listener, tls, service, InvalidAuthority::Repair, ctx.clone());
+    let service = api::http_endpoints::Front::new(store.routes(), engine, metrics);
+    let serving = daemon::net::server::serve_with(
+        listener,
+        tls,
+        service,
+        InvalidAuthority::Repair,
+        ctx.clone(),
+    );
     ctx.tasks.part("client", serving);
     Ok(())
 }

@@ -5,9 +5,9 @@ use std::process::ExitCode;
 fn main() -> ExitCode {
     let words: Vec<String> = std::env::args().skip(1).collect();
     let done = match words.split_first() {
-        Some((verb, rest)) if verb == "snapshot" => store::tools::run(rest),
-        Some((verb, rest)) if verb == "import" => store::import::run(rest),
-        Some((verb, rest)) if verb == "member" => store::replace::run(rest),
+        Some((verb, rest)) if verb == "snapshot" => store::cmd::snapshot::run(rest),
+        Some((verb, rest)) if verb == "import" => store::cmd::import::run(rest),
+        Some((verb, rest)) if verb == "member" => store::cmd::member_replace::run(rest),
         _ => return daemon::start("store", store::run),
     };
     match done {

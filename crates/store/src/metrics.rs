@@ -13,7 +13,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 
-use crate::engine::Engine;
+use crate::server::Engine;
 
 /// What is counted as it happens.
 #[derive(Debug)]

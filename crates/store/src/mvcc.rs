@@ -3,16 +3,16 @@
 //! Pure: the same operations in the same order give the same state on every member. Knows neither
 //! time nor disk; old values that memory does not keep come from an [`Archive`].
 
-pub mod check;
 pub mod error;
 mod hash;
 pub mod index;
+pub mod key_range;
 pub mod lease;
 pub mod op;
 pub mod range;
 pub mod record;
-pub mod span;
 mod txn;
+pub mod validate;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -29,10 +29,10 @@ use wire::mvccpb::Event;
 pub use error::Error;
 pub use hash::hash;
 pub use index::{Index, LARGE_BYTES, Revision, Version};
+pub use key_range::Span;
 pub use lease::Leases;
 pub use op::Op;
 pub use range::Found;
-pub use span::Span;
 
 use range::View;
 use txn::Write;

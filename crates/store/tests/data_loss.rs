@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use rand::RngCore as _;
 use store::auth::By;
-use store::members::{Change, What};
+use store::membership::{Change, What};
 use store::mvcc::Op;
 use store::{Config, Store};
 use tempfile::TempDir;

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use store::applied::Round;
-use store::members::Members;
+use store::apply::Round;
+use store::membership::Members;
 use store::mvcc::{Archive, Changes, Error, LARGE_BYTES, Mvcc, Op, Reply};
-use store::state::State;
+use store::storage::backend::State;
 use wire::etcdserverpb::request_op::Request;
 use wire::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest,

@@ -2,8 +2,8 @@
 #![allow(clippy::unwrap_used)] // helpers of tests, which the linter does not see as tests
 
 use store::auth::By;
-use store::engine::Engine;
 use store::mvcc::{Error, Op, Reply};
+use store::server::Engine;
 use store::{Config, Store};
 use tokio_util::sync::CancellationToken;
 use wire::etcdserverpb::alarm_request::AlarmAction;

@@ -10,14 +10,14 @@
 mod checks;
 #[path = "simulation/clients.rs"]
 mod clients;
-#[path = "simulation/counts.rs"]
-mod counts;
+#[path = "simulation/coverage.rs"]
+mod coverage;
 #[path = "simulation/member.rs"]
 mod member;
 #[path = "simulation/world.rs"]
 mod world;
 
-use counts::Counts;
+use coverage::Counts;
 use member::Bug;
 use world::World;
 

@@ -33,7 +33,7 @@ async fn a_watch_from_before_the_first_change_hears_all_of_them() {
     let config = Config { data_dir: dir.path().display().to_string(), ..Config::default() };
     let ctx = daemon::Context::new(CancellationToken::new());
     let member = store::open(&config, &ctx).await.unwrap();
-    let channel = daemon::channel::in_memory(member.routes(), ());
+    let channel = daemon::net::channel::in_memory(member.routes(), ());
     for value in ["1", "2"] {
         let put = PutRequest { key: "a".into(), value: value.into(), ..Default::default() };
         KvClient::new(channel.clone()).put(put).await.unwrap();
@@ -65,7 +65,7 @@ async fn a_watcher_hears_what_was_replaced_though_memory_let_it_go() {
     let config = Config { data_dir: dir.path().display().to_string(), ..Config::default() };
     let ctx = daemon::Context::new(CancellationToken::new());
     let member = store::open(&config, &ctx).await.unwrap();
-    let channel = daemon::channel::in_memory(member.routes(), ());
+    let channel = daemon::net::channel::in_memory(member.routes(), ());
     let mut kv = KvClient::new(channel.clone());
     let put = |key: &str, value: Vec<u8>| PutRequest {
         key: key.to_owned().into(),
@@ -122,7 +122,7 @@ async fn a_watcher_whose_history_the_disk_lost_is_told() {
     let config = Config { data_dir: dir.path().display().to_string(), ..Config::default() };
     let ctx = daemon::Context::new(CancellationToken::new());
     let member = store::open(&config, &ctx).await.unwrap();
-    let channel = daemon::channel::in_memory(member.routes(), ());
+    let channel = daemon::net::channel::in_memory(member.routes(), ());
     let mut kv = KvClient::new(channel.clone());
     // Small enough for sled to let go of them, and nothing that can be compressed.
     let mut random = StdRng::seed_from_u64(7);

@@ -71,7 +71,7 @@ impl FakeApi {
     #[must_use]
     pub fn channel(&self) -> daemon::Channel {
         let routes = tonic::service::Routes::new(ObjectsServer::new(self.clone()));
-        daemon::channel::in_memory(routes, ())
+        daemon::net::channel::in_memory(routes, ())
     }
 
     /// Creates or replaces an object, as if some other client had.

@@ -6,6 +6,6 @@
 //! - [`sim`]: randomness, disks and a network that a seed describes wholly.
 
 pub mod fake_api;
-pub mod history;
+pub mod linearizability;
 pub mod registrar;
 pub mod sim;

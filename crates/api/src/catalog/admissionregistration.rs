@@ -1,8 +1,8 @@
 //! Rows of admission configuration.
 
 use super::{Generation, RW, Row};
-use crate::columns;
 use crate::defaults::kinds;
+use crate::printers;
 
 pub(super) const ROWS: &[Row] = &[
     Row::cluster(
@@ -13,8 +13,8 @@ pub(super) const ROWS: &[Row] = &[
     .categories(&["api-extensions"])
     .update_needs_version()
     .generation(Generation::Spec)
-    .columns("Name, Mutations:integer, ParamKind, Age", columns::groups::admission_policy)
-    .rules(crate::rules::admission::mutating_policy)
+    .columns("Name, Mutations:integer, ParamKind, Age", printers::other_groups::admission_policy)
+    .rules(crate::validation::admissionregistration::policy::mutating_policy)
     .defaults(kinds::admission_policy),
     Row::cluster(
         ("admissionregistration.k8s.io", "v1"),
@@ -24,8 +24,8 @@ pub(super) const ROWS: &[Row] = &[
     .categories(&["api-extensions"])
     .update_needs_version()
     .generation(Generation::Spec)
-    .columns("Name, PolicyName, ParamRef, Age", columns::groups::policy_binding)
-    .rules(crate::rules::admission::mutating_binding)
+    .columns("Name, PolicyName, ParamRef, Age", printers::other_groups::policy_binding)
+    .rules(crate::validation::admissionregistration::policy::mutating_binding)
     .defaults(kinds::admission_policy_binding),
     Row::cluster(
         ("admissionregistration.k8s.io", "v1"),
@@ -35,8 +35,8 @@ pub(super) const ROWS: &[Row] = &[
     .categories(&["api-extensions"])
     .update_needs_version()
     .generation(Generation::Spec)
-    .columns("Name, Webhooks:integer, Age", columns::groups::webhooks)
-    .rules(crate::rules::webhooks::configuration)
+    .columns("Name, Webhooks:integer, Age", printers::other_groups::webhooks)
+    .rules(crate::validation::admissionregistration::webhook::configuration)
     .defaults(kinds::mutating_webhooks),
     Row::cluster(
         ("admissionregistration.k8s.io", "v1"),
@@ -48,9 +48,9 @@ pub(super) const ROWS: &[Row] = &[
     .status()
     .update_needs_version()
     .generation(Generation::Spec)
-    .columns("Name, Validations:integer, ParamKind, Age", columns::groups::admission_policy)
-    .rules(crate::rules::admission::validating_policy)
-    .status_rules(crate::rules::admission::validating_policy_status)
+    .columns("Name, Validations:integer, ParamKind, Age", printers::other_groups::admission_policy)
+    .rules(crate::validation::admissionregistration::policy::validating_policy)
+    .status_rules(crate::validation::admissionregistration::policy::validating_policy_status)
     .defaults(kinds::admission_policy),
     Row::cluster(
         ("admissionregistration.k8s.io", "v1"),
@@ -60,8 +60,8 @@ pub(super) const ROWS: &[Row] = &[
     .categories(&["api-extensions"])
     .update_needs_version()
     .generation(Generation::Spec)
-    .columns("Name, PolicyName, ParamRef, Age", columns::groups::policy_binding)
-    .rules(crate::rules::admission::validating_binding)
+    .columns("Name, PolicyName, ParamRef, Age", printers::other_groups::policy_binding)
+    .rules(crate::validation::admissionregistration::policy::validating_binding)
     .defaults(kinds::admission_policy_binding),
     Row::cluster(
         ("admissionregistration.k8s.io", "v1"),
@@ -71,7 +71,7 @@ pub(super) const ROWS: &[Row] = &[
     .categories(&["api-extensions"])
     .update_needs_version()
     .generation(Generation::Spec)
-    .columns("Name, Webhooks:integer, Age", columns::groups::webhooks)
-    .rules(crate::rules::webhooks::configuration)
+    .columns("Name, Webhooks:integer, Age", printers::other_groups::webhooks)
+    .rules(crate::validation::admissionregistration::webhook::configuration)
     .defaults(kinds::validating_webhooks),
 ];

@@ -16,8 +16,8 @@ pub(super) const ROWS: &[Row] = &[Row::cluster(
 .prefix("apiextensions.k8s.io/customresourcedefinitions")
 .generation(Generation::Spec)
 .update_needs_version()
-.rules(crate::rules::crd::definition)
-.status_rules(crate::rules::crd::definition_status)
+.rules(crate::validation::apiextensions::definition)
+.status_rules(crate::validation::apiextensions::definition_status)
 .on_create(strategy::definition_create)
 .on_update(strategy::definition_update)
 .defaults(kinds::custom_resource_definition)];

@@ -1,9 +1,9 @@
 //! Rows of autoscaling.
 
-use super::{RW, Row, autoscaler_versions};
-use crate::columns;
+use super::{RW, Row};
+use crate::conversion::autoscaling;
 use crate::defaults::kinds;
-use crate::rules;
+use crate::{printers, validation};
 
 const COLUMNS: &str = "Name, Reference, Targets, MinPods, MaxPods, Replicas, Age";
 
@@ -14,16 +14,16 @@ const fn autoscaler(version: &'static str) -> Row {
         .categories(&["all"])
         .sub(&[("status", "HorizontalPodAutoscaler", RW)])
         .status()
-        .rules(rules::autoscaling::autoscaler)
-        .status_rules(rules::autoscaling::autoscaler_status)
+        .rules(validation::autoscaling::autoscaler)
+        .status_rules(validation::autoscaling::autoscaler_status)
 }
 
 pub(super) const ROWS: &[Row] = &[
     autoscaler("v2")
-        .columns(COLUMNS, columns::groups::autoscaler_v2)
+        .columns(COLUMNS, printers::other_groups::autoscaler_v2)
         .defaults(kinds::autoscaler_v2),
     autoscaler("v1")
-        .columns(COLUMNS, columns::groups::autoscaler_v1)
-        .stored_as(("autoscaling", "v2"), autoscaler_versions::to_v2, autoscaler_versions::from_v2)
+        .columns(COLUMNS, printers::other_groups::autoscaler_v1)
+        .stored_as(("autoscaling", "v2"), autoscaling::to_v2, autoscaling::from_v2)
         .defaults(kinds::autoscaler_v1),
 ];

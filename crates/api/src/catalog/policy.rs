@@ -1,9 +1,9 @@
 //! Rows of the small groups: policy, events, scheduling, coordination, node, flow control.
 
-use super::{Generation, NameRule, RW, Row, convert};
-use crate::columns;
+use super::{Generation, NameRule, RW, Row};
+use crate::conversion::events;
 use crate::defaults::kinds;
-use crate::rules;
+use crate::{printers, validation};
 
 pub(super) const EVENTS: &[Row] = &[Row::namespaced(("events.k8s.io", "v1"), "Event", "events")
     .short(&["ev"])
@@ -22,11 +22,11 @@ pub(super) const EVENTS: &[Row] = &[Row::namespaced(("events.k8s.io", "v1"), "Ev
     ])
     .columns(
         "Last Seen, Type, Reason, Object, Subobject*, Source*, Message, First Seen*, Count*, Name*",
-        columns::core::event,
+        printers::core::event,
     )
-    .rules(rules::event::new_event)
+    .rules(validation::events::new_event)
     .create_on_update()
-    .stored_as(("", "v1"), convert::event_to_core, convert::event_from_core)];
+    .stored_as(("", "v1"), events::event_to_core, events::event_from_core)];
 
 pub(super) const ROWS: &[Row] =
     &[Row::namespaced(("policy", "v1"), "PodDisruptionBudget", "poddisruptionbudgets")
@@ -37,10 +37,10 @@ pub(super) const ROWS: &[Row] =
         .generation(Generation::Spec)
         .columns(
             "Name, Min Available, Max Unavailable, Allowed Disruptions:integer, Age",
-            columns::groups::disruption_budget,
+            printers::other_groups::disruption_budget,
         )
-        .rules(rules::groups::disruption_budget)
-        .status_rules(rules::groups::disruption_status)
+        .rules(validation::other_groups::disruption_budget)
+        .status_rules(validation::other_groups::disruption_status)
         .update_needs_version()];
 
 pub(super) const SCHEDULING: &[Row] =
@@ -49,15 +49,15 @@ pub(super) const SCHEDULING: &[Row] =
         .generation(Generation::Spec)
         .columns(
             "Name, Value:integer, Global-Default:boolean, Age, PreemptionPolicy",
-            columns::groups::priority_class,
+            printers::other_groups::priority_class,
         )
-        .rules(rules::groups::priority_class)
+        .rules(validation::other_groups::priority_class)
         .defaults(kinds::priority_class)];
 
 pub(super) const COORDINATION: &[Row] =
     &[Row::namespaced(("coordination.k8s.io", "v1"), "Lease", "leases")
-        .columns("Name, Holder, Age", columns::groups::lease)
-        .rules(rules::core::lease)
+        .columns("Name, Holder, Age", printers::other_groups::lease)
+        .rules(validation::core::lease)
         .create_on_update()
         .update_needs_version()];
 
@@ -65,9 +65,9 @@ pub(super) const NODE: &[Row] =
     &[Row::cluster(("node.k8s.io", "v1"), "RuntimeClass", "runtimeclasses")
         .create_on_update()
         .update_needs_version()
-        .columns("Name, Handler, Age", columns::groups::runtime_class)
-        .rules(rules::groups::runtime_class)
-        .warnings(rules::warnings::runtime_class)];
+        .columns("Name, Handler, Age", printers::other_groups::runtime_class)
+        .rules(validation::other_groups::runtime_class)
+        .warnings(crate::warnings::runtime_class)];
 
 pub(super) const FLOWCONTROL: &[Row] = &[
     Row::cluster(("flowcontrol.apiserver.k8s.io", "v1"), "FlowSchema", "flowschemas")
@@ -76,10 +76,10 @@ pub(super) const FLOWCONTROL: &[Row] = &[
         .generation(Generation::Spec)
         .columns(
             "Name, PriorityLevel, MatchingPrecedence, DistinguisherMethod, Age, MissingPL",
-            columns::groups::flow_schema,
+            printers::other_groups::flow_schema,
         )
-        .rules(rules::flow::schema)
-        .status_rules(rules::flow::status)
+        .rules(validation::flowcontrol::schema)
+        .status_rules(validation::flowcontrol::status)
         .defaults(kinds::flow_schema),
     Row::cluster(
         ("flowcontrol.apiserver.k8s.io", "v1"),
@@ -91,9 +91,9 @@ pub(super) const FLOWCONTROL: &[Row] = &[
     .generation(Generation::Spec)
     .columns(
         "Name, Type, NominalConcurrencyShares, Queues, HandSize, QueueLengthLimit, Age",
-        columns::groups::priority_level,
+        printers::other_groups::priority_level,
     )
-    .rules(rules::flow::level)
-    .status_rules(rules::flow::status)
+    .rules(validation::flowcontrol::level)
+    .status_rules(validation::flowcontrol::status)
     .defaults(kinds::priority_level),
 ];

@@ -1,7 +1,8 @@
 //! Defaults of single kinds, named in their catalogue rows.
 
 use super::pod::{resource_list, template_at};
-use crate::object::Value;
+use apimachinery::meta::TEMPLATE_GENERATION;
+use apimachinery::value::Value;
 
 /// The spec, made if it is absent.
 fn spec(v: &mut Value) -> &mut Value {
@@ -65,9 +66,6 @@ pub fn daemon_set(v: &mut Value) {
         v.set_at(&generation, "0");
     }
 }
-
-/// Where daemon sets count the changes of their template.
-pub const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
 
 /// StatefulSet.
 pub fn stateful_set(v: &mut Value) {
@@ -244,7 +242,7 @@ pub fn secret(v: &mut Value) {
 
 /// Namespace.
 pub fn namespace(v: &mut Value) {
-    let name = crate::meta::name(v).to_owned();
+    let name = apimachinery::meta::name(v).to_owned();
     if !name.is_empty() {
         v.set_at(&["metadata", "labels", "kubernetes.io/metadata.name"], name);
     }
@@ -405,20 +403,20 @@ pub fn autoscaler_v2(v: &mut Value) {
     if s["metrics"].is_empty() {
         s.set(
             "metrics",
-            crate::json!([{"type": "Resource", "resource": {"name": "cpu",
+            apimachinery::json!([{"type": "Resource", "resource": {"name": "cpu",
                 "target": {"type": "Utilization", "averageUtilization": 80}}}]),
         );
     }
     if let Some(b) = s.get_mut("behavior") {
         let rules = |window: Option<i64>| {
-            let mut r = crate::json!({"selectPolicy": "Max"});
+            let mut r = apimachinery::json!({"selectPolicy": "Max"});
             if let Some(w) = window {
                 r.set("stabilizationWindowSeconds", w);
             }
             r
         };
-        let percent = crate::json!({"type": "Percent", "value": 100, "periodSeconds": 15});
-        let pods = crate::json!({"type": "Pods", "value": 4, "periodSeconds": 15});
+        let percent = apimachinery::json!({"type": "Percent", "value": 100, "periodSeconds": 15});
+        let pods = apimachinery::json!({"type": "Pods", "value": 4, "periodSeconds": 15});
         for (key, window, policies) in
             [("scaleUp", Some(0), vec![pods, percent.clone()]), ("scaleDown", None, vec![percent])]
         {
@@ -541,7 +539,7 @@ pub fn custom_resource_definition(v: &mut Value) {
             text(names, "listKind", &format!("{kind}List"));
         }
     }
-    s.default_to("conversion", crate::json!({"strategy": "None"}));
+    s.default_to("conversion", apimachinery::json!({"strategy": "None"}));
     if let Some(service) = s.at_mut(&["conversion", "webhook", "clientConfig", "service"]) {
         service.default_to("port", 443_i64);
     }

@@ -4,8 +4,8 @@ use std::sync::LazyLock;
 
 use regex::Regex;
 
-use crate::object::Value;
-use crate::quantity::Quantity;
+use apimachinery::quantity::Quantity;
+use apimachinery::value::Value;
 
 /// A pod.
 pub fn pod(v: &mut Value) {
@@ -26,7 +26,7 @@ pub fn pod(v: &mut Value) {
         pod_spec(spec);
     }
     if let Some(status) = v.get_mut("status").filter(changed) {
-        one_and_many(status, "podIP", |ip| crate::json!({ "ip": ip }));
+        one_and_many(status, "podIP", |ip| apimachinery::json!({ "ip": ip }));
     }
 }
 

@@ -5,8 +5,8 @@
 
 use super::swagger::swagger;
 use crate::catalog::Catalog;
-use crate::codec::proto::{put_bytes, put_int};
-use crate::object::Value;
+use apimachinery::codec::protobuf::{put_bytes, put_int};
+use apimachinery::value::Value;
 
 /// A member of the document: its name (`x-` for all that begin so), the fields that lead to it, and what it is there.
 type Row = (&'static str, &'static [u32], As);
@@ -186,7 +186,7 @@ fn field(way: &[u32], content: &[u8]) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::json;
+    use apimachinery::json;
 
     #[test]
     fn nested_messages_are_where_clients_look_for_them() {

@@ -2,8 +2,8 @@
 
 use super::{SCHEMAS, document};
 use crate::catalog::Catalog;
-use crate::json;
-use crate::object::{Map, Value};
+use apimachinery::json;
+use apimachinery::value::{Map, Value};
 
 const DEFINITIONS: &str = "#/definitions/";
 /// Words of v3 that v2 does not know.

@@ -1,6 +1,6 @@
 //! Services: what an update leaves out and the server had chosen stays; what a new type has no use for goes.
 
-use crate::object::Value;
+use apimachinery::value::Value;
 
 /// Takes from the old service what only the server writes, as long as the type still needs it.
 pub(crate) fn update(new: &mut Value, old: &Value) {
@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     fn updated(new: &str, old: &str) -> String {
-        let parse = |text: &str| crate::codec::json::parse(text.as_bytes()).unwrap();
+        let parse = |text: &str| apimachinery::codec::json::parse(text.as_bytes()).unwrap();
         let (mut n, mut o) = (Value::object(), Value::object());
         n.set("spec", parse(new));
         o.set("spec", parse(old));
@@ -222,7 +222,7 @@ mod tests {
         ];
         let service = |spec: &str| {
             let mut service = Value::object();
-            service.set("spec", crate::codec::json::parse(spec.as_bytes()).unwrap());
+            service.set("spec", apimachinery::codec::json::parse(spec.as_bytes()).unwrap());
             service
         };
         for (old, new, wanted) in cases {

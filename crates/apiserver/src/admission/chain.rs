@@ -4,12 +4,12 @@
 
 use std::collections::BTreeSet;
 
-use api::error::ApiError;
-use api::object::Value;
+use apimachinery::error::ApiError;
+use apimachinery::value::Value;
 
 use super::Review;
-use super::policies::{self, Bound};
-use super::webhooks::{self, Hook};
+use super::policy::{self, Bound};
+use super::webhook::{self, Hook};
 
 enum Link {
     Policy(Bound),
@@ -77,8 +77,8 @@ impl Chain {
 
     async fn ask(&mut self, review: &mut Review<'_>, link: &Link) -> Result<(), ApiError> {
         let changed = match link {
-            Link::Policy(bound) => policies::mutate(review, bound).await?,
-            Link::Webhook(hook) => webhooks::mutate(review, hook).await?,
+            Link::Policy(bound) => policy::mutate(review, bound).await?,
+            Link::Webhook(hook) => webhook::mutate(review, hook).await?,
         };
         if changed {
             self.due.append(&mut self.content);
@@ -94,8 +94,8 @@ impl Chain {
 async fn links(review: &Review<'_>) -> Result<Vec<Link>, ApiError> {
     let policies = match review.deletes() {
         true => Vec::new(),
-        false => policies::bound(review, "mutating").await?,
+        false => policy::bound(review, "mutating").await?,
     };
-    let webhooks = webhooks::hooks(review, "mutating").into_iter().map(Link::Webhook);
+    let webhooks = webhook::hooks(review, "mutating").into_iter().map(Link::Webhook);
     Ok(policies.into_iter().map(Link::Policy).chain(webhooks).collect())
 }

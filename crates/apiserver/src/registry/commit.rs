@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::catalog::Resource;
-use api::error::ApiError;
-use api::object::Value;
+use apimachinery::error::ApiError;
+use apimachinery::value::Value;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::{Api, store_error};
-use crate::storage::entry::Entry;
+use crate::storage::cacher::entry::Entry;
 use crate::storage::etcd::{Expect, TxnEnd, Write};
 use crate::storage::keys;
 
@@ -44,8 +44,8 @@ pub(crate) struct Leases(Mutex<Option<(i64, Duration)>>);
 /// The bytes that are stored: the object without its revision.
 pub(crate) fn stored_bytes(resource: &Resource, object: &Value) -> Bytes {
     let version = resource.storage_api_version();
-    let (given, _) = api::meta::type_meta(object);
-    let bare = api::meta::resource_version(object).is_empty();
+    let (given, _) = apimachinery::meta::type_meta(object);
+    let bare = apimachinery::meta::resource_version(object).is_empty();
     if resource.to_storage.is_none() && bare && given == version {
         return object.to_bytes().into();
     }
@@ -70,7 +70,8 @@ pub(crate) struct Ready {
 
 impl Ready {
     pub(crate) fn new(resource: &Resource, object: Value) -> Self {
-        let (namespace, name) = (api::meta::namespace(&object), api::meta::name(&object));
+        let (namespace, name) =
+            (apimachinery::meta::namespace(&object), apimachinery::meta::name(&object));
         let key = keys::object(resource, namespace, name);
         Self { key, value: stored_bytes(resource, &object) }
     }

@@ -1,17 +1,18 @@
 //! POST: a new object.
 
 use api::catalog::Resource;
-use api::error::ApiError;
-use api::object::Value;
-use api::patch::apply::Writer;
+use api::managedfields::Writer;
 use api::strategy::{self, Birth};
+use apimachinery::error::ApiError;
+use apimachinery::value::Value;
 
 use super::commit::{Claims, Committed};
 use super::{Api, decode};
-use crate::admission::{self, quota};
-use crate::hooks;
+use crate::admission;
+use crate::admission::plugins::resource_quota;
+use crate::registry::resources;
 use crate::request::{Body, Outcome, Request, WriteOptions};
-use crate::storage::entry::Entry;
+use crate::storage::cacher::entry::Entry;
 
 /// Names tried for one `generateName`.
 const GENERATE_TRIES: usize = 8;
@@ -65,8 +66,8 @@ impl Api {
         dry_run: bool,
     ) -> Result<std::sync::Arc<Entry>, ApiError> {
         let resource = &request.resource;
-        let generated =
-            api::meta::name(&object).is_empty() && !api::meta::generate_name(&object).is_empty();
+        let generated = apimachinery::meta::name(&object).is_empty()
+            && !apimachinery::meta::generate_name(&object).is_empty();
         for _ in 0..GENERATE_TRIES {
             // Only a name that was made up is worth another try.
             let new = if generated { object.clone() } else { std::mem::take(&mut object) };
@@ -77,7 +78,7 @@ impl Api {
                 if self.exists(resource, &candidate).await? {
                     return Err(taken(resource, &candidate, None));
                 }
-                quota::claim(self, resource, &candidate, None, &mut claims)?;
+                resource_quota::claim(self, resource, &candidate, None, &mut claims)?;
                 return Ok(self.ready(resource, candidate).await?.entry(0));
             }
             match self.store_new(request, candidate).await {
@@ -89,14 +90,15 @@ impl Api {
     }
 
     async fn exists(&self, resource: &Resource, object: &Value) -> Result<bool, ApiError> {
-        let (namespace, name) = (api::meta::namespace(object), api::meta::name(object));
+        let (namespace, name) =
+            (apimachinery::meta::namespace(object), apimachinery::meta::name(object));
         Ok(self.find(resource, namespace, name).await?.is_some())
     }
 
     /// Chooses what a valid new object leaves open, and shows it so to those who may refuse it; returns its claims.
     async fn admit_new(&self, request: &Request, object: &mut Value) -> Result<Claims, ApiError> {
         let resource = &request.resource;
-        let claims = hooks::choose(self, resource, object, None)?;
+        let claims = resources::choose(self, resource, object, None)?;
         let mut review = admission::Review { api: self, request, resource, object, old: None };
         admission::validate(&mut review).await?;
         Ok(claims)
@@ -110,18 +112,19 @@ impl Api {
     ) -> Result<std::sync::Arc<Entry>, ApiError> {
         let resource = &request.resource;
         // As it was before anything was chosen for it.
-        let blank = (hooks::chooses(resource) || resource.form.is_some()).then(|| object.clone());
+        let blank =
+            (resources::chooses(resource) || resource.form.is_some()).then(|| object.clone());
         let mut turn = None;
         for attempt in 0..CLAIM_TRIES {
-            let mut claims = match attempt == 0 || hooks::chooses(resource) {
+            let mut claims = match attempt == 0 || resources::chooses(resource) {
                 true => self.admit_new(request, &mut object).await?,
                 false => Claims::default(),
             };
             let review =
                 admission::Review { api: self, request, resource, object: &mut object, old: None };
-            let holds = admission::lifecycle::admit(&review).await?;
+            let holds = admission::plugins::namespace_lifecycle::admit(&review).await?;
             claims.expect.extend(holds.into_iter().filter(|_| attempt < HOLD_TRIES));
-            quota::claim(self, resource, &object, None, &mut claims)?;
+            resource_quota::claim(self, resource, &object, None, &mut claims)?;
             let ready = self.ready(resource, object).await?;
             match self.put(resource, &ready, 0, claims).await? {
                 Committed::Done(entry) => return Ok(entry),
@@ -132,7 +135,9 @@ impl Api {
                 Committed::ClaimTaken => {
                     object = blank.clone().unwrap_or_else(|| ready.object(resource));
                     if turn.is_none() {
-                        turn = Some(self.claim_turns.take(api::meta::namespace(&object)).await);
+                        turn = Some(
+                            self.claim_turns.take(apimachinery::meta::namespace(&object)).await,
+                        );
                     }
                     self.catch_up().await?;
                 }
@@ -149,7 +154,7 @@ impl Api {
         track: &Track<'_>,
     ) -> Result<Value, ApiError> {
         let resource = &request.resource;
-        if !matches!(api::meta::resource_version(&object), "" | "0") {
+        if !matches!(apimachinery::meta::resource_version(&object), "" | "0") {
             return Err(ApiError::Unexpected(
                 "resourceVersion should not be set on objects to be created".into(),
             ));
@@ -164,17 +169,17 @@ impl Api {
         let namespace = if resource.namespaced { request.namespace.as_str() } else { "" };
         let birth = Birth { uid: &uid, now, namespace, random: rand::random() };
         strategy::prepare_for_create(review.object, resource, birth);
-        hooks::complete(self, resource, review.object, None);
-        hooks::sign(request, review.object);
-        let errors = api::rules::validate_create(resource, review.object);
+        resources::complete(self, resource, review.object, None);
+        resources::sign(request, review.object);
+        let errors = api::validation::validate_create(resource, review.object);
         if !errors.is_empty() {
-            let name = match api::meta::name(review.object) {
-                "" => api::meta::generate_name(review.object),
+            let name = match apimachinery::meta::name(review.object) {
+                "" => apimachinery::meta::generate_name(review.object),
                 name => name,
             };
             return Err(ApiError::invalid(&resource.storage_group, &resource.kind, name, errors));
         }
-        request.warnings.add(api::rules::warnings(resource, review.object, None));
+        request.warnings.add(api::validation::warnings(resource, review.object, None));
         Ok(object)
     }
 }
@@ -208,16 +213,17 @@ impl Track<'_> {
         };
         if let Some((options, subresource)) = through {
             let writer = Writer { manager: &options.manager, subresource, now };
-            api::patch::apply::track_update(old, new, &request.resource, writer);
+            api::managedfields::track_update(old, new, &request.resource, writer);
         }
     }
 }
 
 fn taken(resource: &Resource, object: &Value, by: Option<&Entry>) -> ApiError {
-    let name = api::meta::name(object).to_owned();
+    let name = apimachinery::meta::name(object).to_owned();
     let resource = resource.resource_name();
-    if api::meta::generate_name(object).is_empty() {
-        let going = by.is_some_and(|by| api::meta::deletion_timestamp(&by.parse()).is_some());
+    if apimachinery::meta::generate_name(object).is_empty() {
+        let going =
+            by.is_some_and(|by| apimachinery::meta::deletion_timestamp(&by.parse()).is_some());
         return ApiError::AlreadyExists { resource, name, going };
     }
     ApiError::GeneratedNameTaken { resource, name }

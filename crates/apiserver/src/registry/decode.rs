@@ -1,9 +1,9 @@
 //! From the bytes of a body to an object of the request's kind.
 
 use api::catalog::Resource;
-use api::codec::{Decoded, json, proto, strict_error, yaml};
-use api::error::ApiError;
-use api::object::Value;
+use apimachinery::codec::{Decoded, json, protobuf, strict_error, yaml};
+use apimachinery::error::ApiError;
+use apimachinery::value::Value;
 
 use crate::request::{Body, FieldValidation, Format, Warnings};
 
@@ -46,7 +46,7 @@ pub(crate) fn owners_once(object: &mut Value, when: &str, warnings: &Warnings) {
 
 /// What a typed object does not say of its kind is what the path says: many clients leave it out.
 pub(crate) fn assume_kind(value: &mut Value, resource: &Resource) {
-    let (version, kind) = api::meta::type_meta(value);
+    let (version, kind) = apimachinery::meta::type_meta(value);
     let (no_version, no_kind) = (version.is_empty(), kind.is_empty());
     if no_version {
         value.set("apiVersion", resource.api_version());
@@ -58,7 +58,7 @@ pub(crate) fn assume_kind(value: &mut Value, resource: &Resource) {
 
 /// A custom object has to say it.
 fn say_kind(value: &Value, body: &Body, resource: &Resource) -> Result<(), ApiError> {
-    let missing = match api::meta::type_meta(value) {
+    let missing = match apimachinery::meta::type_meta(value) {
         (_, "") => "Kind",
         ("", _) => "apiVersion",
         _ => return Ok(()),
@@ -67,7 +67,7 @@ fn say_kind(value: &Value, body: &Body, resource: &Resource) -> Result<(), ApiEr
     Err(ApiError::BadRequest(format!(
         "the object provided is unrecognized (must be of type {}): Object '{missing}' is missing in '{text}' ({})",
         resource.kind,
-        api::codec::summary(&body.bytes)
+        apimachinery::codec::summary(&body.bytes)
     )))
 }
 
@@ -94,8 +94,8 @@ fn decode(body: &Body, resource: &Resource) -> Result<Decoded, ApiError> {
         Format::Json => json::decode(&body.bytes, &resource.schema),
         Format::Yaml => yaml::decode(&body.bytes, &resource.schema),
         Format::Protobuf => {
-            let envelope = proto::open(&body.bytes)?;
-            let mut value = proto::decode(envelope.raw, &resource.schema)?;
+            let envelope = protobuf::open(&body.bytes)?;
+            let mut value = protobuf::decode(envelope.raw, &resource.schema)?;
             value.set("apiVersion", envelope.api_version);
             value.set("kind", envelope.kind);
             Ok(Decoded { value, strict: Vec::new() })
@@ -106,15 +106,15 @@ fn decode(body: &Body, resource: &Resource) -> Result<Decoded, ApiError> {
 
 /// The object's own words about its kind have to agree with the path.
 fn check_kind(value: &Value, resource: &Resource) -> Result<(), ApiError> {
-    let (version, kind) = api::meta::type_meta(value);
+    let (version, kind) = apimachinery::meta::type_meta(value);
     let expected = resource.api_version();
     // Tools that drain nodes still send it.
     let is_old_eviction = (kind, version) == ("Eviction", "policy/v1beta1");
     if kind == resource.kind && (version == expected || is_old_eviction) {
         return Ok(());
     }
-    let (group, number) = api::catalog::split_api_version(version);
-    let is_known = api::schema::of_kind(group, number, kind).is_some()
+    let (group, number) = apimachinery::meta::split_api_version(version);
+    let is_known = apimachinery::schema::of_kind(group, number, kind).is_some()
         || (group == resource.group && kind == resource.kind && number.contains("beta"));
     if !resource.custom && (!is_known || kind != resource.kind) {
         let detail = if is_known {
@@ -141,9 +141,9 @@ fn check_kind(value: &Value, resource: &Resource) -> Result<(), ApiError> {
 
 /// For a custom object, another kind than the path's is an invalid field.
 pub(super) fn wrong_custom_kind(value: &Value, resource: &Resource) -> ApiError {
-    let (kind, mut errors) = (value["kind"].text(), api::error::FieldErrors::new());
+    let (kind, mut errors) = (value["kind"].text(), apimachinery::error::FieldErrors::new());
     errors.invalid("kind", kind, format!("must be {}", resource.kind));
-    ApiError::invalid(&resource.group, kind, api::meta::name(value), errors)
+    ApiError::invalid(&resource.group, kind, apimachinery::meta::name(value), errors)
 }
 
 /// Name and namespace of the object agree with the path, or are taken from it.
@@ -152,7 +152,7 @@ pub(crate) fn place(value: &mut Value, namespace: &str, name: &str) -> Result<()
         // Manifests often name one for a kind that has none.
         value.remove_at(&["metadata", "namespace"]);
     }
-    let own = api::meta::namespace(value);
+    let own = apimachinery::meta::namespace(value);
     if !own.is_empty() && own != namespace {
         return Err(ApiError::BadRequest(
             "the namespace of the provided object does not match the namespace sent on the request"
@@ -160,12 +160,12 @@ pub(crate) fn place(value: &mut Value, namespace: &str, name: &str) -> Result<()
         ));
     }
     if own.is_empty() && !namespace.is_empty() {
-        api::meta::set(value, "namespace", namespace);
+        apimachinery::meta::set(value, "namespace", namespace);
     }
     if !name.is_empty() {
-        let own = api::meta::name(value);
+        let own = apimachinery::meta::name(value);
         if own.is_empty() {
-            api::meta::set(value, "name", name);
+            apimachinery::meta::set(value, "name", name);
         } else if own != name {
             return Err(ApiError::BadRequest(format!(
                 "the name of the object ({own}) does not match the name on the URL ({name})"
@@ -195,7 +195,7 @@ mod tests {
             r#"{"kind":"Deployment"}"#,
         ] {
             let read = read(text, &row).unwrap();
-            assert_eq!(api::meta::type_meta(&read), ("apps/v1", "Deployment"));
+            assert_eq!(apimachinery::meta::type_meta(&read), ("apps/v1", "Deployment"));
         }
         assert!(
             read(r#"{"kind":"Pod"}"#, &row)

@@ -3,16 +3,16 @@
 use std::sync::Arc;
 
 use api::catalog::Resource;
-use api::error::{ApiError, FieldErrors, ResourceName};
-use api::object::{Map, Value};
+use apimachinery::error::{ApiError, FieldErrors, ResourceName};
+use apimachinery::value::{Map, Value};
 use futures::{StreamExt as _, TryStreamExt as _};
 
 use super::commit::Committed;
 use super::{Api, list};
 use crate::admission;
-use crate::hooks;
+use crate::registry::resources;
 use crate::request::{Action, DeleteOptions, List, ListOptions, Outcome, Request};
-use crate::storage::entry::Entry;
+use crate::storage::cacher::entry::Entry;
 
 const ORPHAN: &str = "orphan";
 const FOREGROUND: &str = "foregroundDeletion";
@@ -23,10 +23,10 @@ const DELETED_AT_ONCE: usize = 32;
 
 /// Whether an object that is being deleted is held by nothing any more.
 pub(crate) fn released(resource: &Resource, object: &Value) -> bool {
-    api::meta::deletion_timestamp(object).is_some()
-        && api::meta::finalizers(object).next().is_none()
+    apimachinery::meta::deletion_timestamp(object).is_some()
+        && apimachinery::meta::finalizers(object).next().is_none()
         && object.int_at(&["metadata", "deletionGracePeriodSeconds"]).unwrap_or(0) == 0
-        && !hooks::holds(resource, object)
+        && !resources::holds(resource, object)
 }
 
 /// What a deletion does to an object.
@@ -49,10 +49,10 @@ impl Api {
         let (entry, gone) = self.delete_one(request, options).await?;
         let resource = &request.resource;
         let unsaid = options.propagation.is_none() && options.orphan.is_none();
-        let warning = hooks::orphan_warning(resource).filter(|_| unsaid);
+        let warning = resources::orphan_warning(resource).filter(|_| unsaid);
         request.warnings.add(warning.map(str::to_owned));
-        if gone && !hooks::returns_deleted(resource) {
-            let uid = api::meta::uid(&entry.parse()).to_owned();
+        if gone && !resources::returns_deleted(resource) {
+            let uid = apimachinery::meta::uid(&entry.parse()).to_owned();
             let status = success(resource, &request.name, &uid);
             return Ok(Outcome::Status { status, code: 200 });
         }
@@ -95,7 +95,7 @@ impl Api {
                     (Committed::Done(shown.entry(entry.revision)), false)
                 }
                 Step::Remove(object) => {
-                    let claims = hooks::on_delete(self, resource, &old);
+                    let claims = resources::on_delete(self, resource, &old);
                     drop(old);
                     let last = self.ready(resource, *object).await?;
                     (self.remove(resource, last, &entry, claims).await?, true)
@@ -164,8 +164,8 @@ impl Api {
         let deletions = futures::stream::iter(page.entries).map(|(_, entry)| async move {
             let object = entry.parse();
             let one = Request {
-                namespace: api::meta::namespace(&object).to_owned(),
-                name: api::meta::name(&object).to_owned(),
+                namespace: apimachinery::meta::namespace(&object).to_owned(),
+                name: apimachinery::meta::name(&object).to_owned(),
                 action: Action::Delete(options.clone()),
                 ..request.clone()
             };
@@ -193,26 +193,28 @@ fn decide(
     options: &DeleteOptions,
     now: jiff::Timestamp,
 ) -> Step {
-    hooks::on_ask(resource, &mut object, now);
+    resources::on_ask(resource, &mut object, now);
     propagate(resource, &mut object, options);
-    let graceful = hooks::grace_s(resource, &object, options.grace_s);
+    let graceful = resources::grace_s(resource, &object, options.grace_s);
     let grace_s = graceful.unwrap_or(0);
-    let deleting = api::meta::deletion_timestamp(&object).is_some();
-    let held = api::meta::finalizers(&object).next().is_some() || hooks::holds(resource, &object);
+    let deleting = apimachinery::meta::deletion_timestamp(&object).is_some();
+    let held = apimachinery::meta::finalizers(&object).next().is_some()
+        || resources::holds(resource, &object);
     if deleting {
         let left = object.int_at(&["metadata", "deletionGracePeriodSeconds"]).unwrap_or(0);
         if grace_s < left && (options.grace_s.is_some() || grace_s == 0) {
-            let began = api::meta::deletion_timestamp(&object).and_then(api::time::parse);
+            let began =
+                apimachinery::meta::deletion_timestamp(&object).and_then(apimachinery::time::parse);
             mark(&mut object, began.unwrap_or(now), left, grace_s);
         }
     } else if graceful.is_some() || held {
         mark(&mut object, now, 0, grace_s);
-        if api::meta::generation(&object) > 0 {
-            let generation = api::meta::generation(&object) + 1;
-            api::meta::set(&mut object, "generation", generation);
+        if apimachinery::meta::generation(&object) > 0 {
+            let generation = apimachinery::meta::generation(&object) + 1;
+            apimachinery::meta::set(&mut object, "generation", generation);
         }
     }
-    hooks::on_mark(resource, &mut object);
+    resources::on_mark(resource, &mut object);
     let left = object.int_at(&["metadata", "deletionGracePeriodSeconds"]).unwrap_or(0);
     let changed = object != *before;
     let cut_short = deleting && !held && changed && !options.dry_run;
@@ -228,8 +230,8 @@ fn decide(
 fn mark(object: &mut Value, began: jiff::Timestamp, left: i64, grace_s: i64) {
     let shift = jiff::SignedDuration::from_secs(grace_s - left);
     let end = began.checked_add(shift).unwrap_or(began);
-    api::meta::set(object, "deletionTimestamp", api::time::format(end));
-    api::meta::metadata_mut(object).set("deletionGracePeriodSeconds", grace_s);
+    apimachinery::meta::set(object, "deletionTimestamp", apimachinery::time::format(end));
+    apimachinery::meta::metadata_mut(object).set("deletionGracePeriodSeconds", grace_s);
 }
 
 /// Finalizers that tell the garbage collector what to do with dependents.
@@ -238,8 +240,10 @@ fn propagate(resource: &Resource, object: &mut Value, options: &DeleteOptions) {
     let older = options.orphan.map(|orphan| if orphan { "Orphan" } else { "Background" });
     let policy = match asked.or(older) {
         Some(policy) => policy,
-        None if api::meta::finalizers(object).any(|f| f == ORPHAN || f == FOREGROUND) => return,
-        None if hooks::orphans_by_default(resource) => "Orphan",
+        None if apimachinery::meta::finalizers(object).any(|f| f == ORPHAN || f == FOREGROUND) => {
+            return;
+        }
+        None if resources::orphans_by_default(resource) => "Orphan",
         None => "Background",
     };
     let wanted = match policy {
@@ -247,14 +251,14 @@ fn propagate(resource: &Resource, object: &mut Value, options: &DeleteOptions) {
         "Foreground" => Some(FOREGROUND),
         _ => None,
     };
-    let mut finalizers: Vec<Value> = api::meta::finalizers(object)
+    let mut finalizers: Vec<Value> = apimachinery::meta::finalizers(object)
         .filter(|f| *f != ORPHAN && *f != FOREGROUND)
         .map(Value::from)
         .collect();
     if let Some(wanted) = wanted {
         finalizers.push(Value::from(wanted));
     }
-    let metadata = api::meta::metadata_mut(object);
+    let metadata = apimachinery::meta::metadata_mut(object);
     if finalizers.is_empty() {
         metadata.remove("finalizers");
     } else {
@@ -269,10 +273,11 @@ pub(super) fn preconditions(
 ) -> Result<(), ApiError> {
     let conflict = |message: String| ApiError::Conflict {
         resource: ResourceName::new(resource.group.as_ref(), resource.kind.as_ref()),
-        name: api::meta::name(object).to_owned(),
+        name: apimachinery::meta::name(object).to_owned(),
         message,
     };
-    let (uid, version) = (api::meta::uid(object), api::meta::resource_version(object));
+    let (uid, version) =
+        (apimachinery::meta::uid(object), apimachinery::meta::resource_version(object));
     if let Some(wanted) = options.uid.as_deref().filter(|wanted| *wanted != uid) {
         return Err(conflict(format!(
             "the UID in the precondition ({wanted}) does not match the UID in record ({uid}). The object might have \

@@ -3,19 +3,20 @@
 use std::sync::Arc;
 
 use api::catalog::Resource;
-use api::codec::text::Keep;
-use api::error::{ApiError, FieldErrors};
-use api::object::Value;
-use api::selector::{FieldSelector, LabelSelector, field_text};
+use api::field_selector::{FieldSelector, field_text};
+use apimachinery::codec::raw_json::Keep;
+use apimachinery::error::{ApiError, FieldErrors};
+use apimachinery::selector::LabelSelector;
+use apimachinery::value::Value;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 
-use super::{Api, forms, shelf_key, store_error};
-use crate::layers::node_component::Redaction;
+use super::{Api, conversion, shelf_key, store_error};
+use crate::authorization::node_component::Redaction;
 use crate::request::{List, ListOptions, Outcome, Request};
-use crate::storage::cache::Found;
-use crate::storage::entry::Entry;
+use crate::storage::cacher::Found;
+use crate::storage::cacher::entry::Entry;
 use crate::storage::etcd::StoreError;
 use crate::storage::keys;
 use crate::storage::pager::Pager;
@@ -42,7 +43,7 @@ impl Filter {
         fields.check(resource)?;
         if !request.name.is_empty() {
             let (field, value) = ("metadata.name".into(), request.name.clone());
-            fields.requirements.push(api::selector::FieldRequirement {
+            fields.requirements.push(api::field_selector::FieldRequirement {
                 field,
                 value,
                 equals: true,
@@ -98,7 +99,7 @@ pub(crate) fn in_view(resource: &Resource) -> Keep {
 
 /// The part of an object that selectors look at, kept beside its bytes.
 pub(crate) fn view(resource: &Resource, object: &Value) -> Value {
-    let mut view = Value::Object(api::object::Map::default());
+    let mut view = Value::Object(apimachinery::value::Map::default());
     if let Some(labels) = object.at(&["metadata", "labels"]) {
         view.set("labels", labels.clone());
     }
@@ -170,7 +171,7 @@ impl Continue {
             ))
         };
         let bytes = URL_SAFE_NO_PAD.decode(token).map_err(|e| bad(&e.to_string()))?;
-        let value = api::codec::json::parse(&bytes).map_err(|e| bad(&e.message()))?;
+        let value = apimachinery::codec::json::parse(&bytes).map_err(|e| bad(&e.message()))?;
         match (value.str_at(&["v"]), value.int_at(&["rv"]), value.str_at(&["start"])) {
             (Some("meta.k8s.io/v1"), Some(revision), Some(after)) => {
                 Ok(Self { revision, after: after.to_owned() })
@@ -180,7 +181,7 @@ impl Continue {
     }
 
     fn write(&self) -> String {
-        let mut value = Value::Object(api::object::Map::default());
+        let mut value = Value::Object(apimachinery::value::Map::default());
         value.set("v", "meta.k8s.io/v1");
         value.set("rv", self.revision);
         value.set("start", self.after.as_str());
@@ -325,7 +326,7 @@ impl Api {
         };
         let found = if resource.form.is_some() {
             let (keys, entries): (Vec<_>, Vec<_>) = found.into_iter().unzip();
-            let shown = forms::shown(&self.cache, resource, entries).await?;
+            let shown = conversion::shown(&self.cache, resource, entries).await?;
             keys.into_iter().zip(shown).collect()
         } else {
             found

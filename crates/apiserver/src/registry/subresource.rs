@@ -3,15 +3,16 @@
 use std::sync::Arc;
 
 use api::catalog::Resource;
-use api::error::ApiError;
-use api::object::{Map, Value};
-use api::patch::apply::Writer;
+use api::managedfields::Writer;
+use apimachinery::error::ApiError;
+use apimachinery::value::{Map, Value};
 
 use super::create::Track;
 use super::update::Change;
 use super::{Api, decode, list};
+use crate::admission;
+use crate::registry::resources;
 use crate::request::{Action, Format, Object, Outcome, PatchType, Request, WriteOptions};
-use crate::{admission, hooks};
 
 /// A row for a kind that only appears as the body of a subresource: the one of the catalog, if it has one, or a plain
 /// one with the kind's schema.
@@ -38,7 +39,7 @@ impl Api {
         match (resource.plural.as_ref(), name) {
             ("pods", "binding") => self.bind_request(request).await,
             ("pods", "eviction") => self.evict(request).await,
-            ("serviceaccounts", "token") => hooks::token::create(self, request).await,
+            ("serviceaccounts", "token") => resources::token_request::create(self, request).await,
             (_, "scale") => self.scale(request).await,
             _ => self.part(request).await,
         }
@@ -63,11 +64,12 @@ impl Api {
         };
         let row = kind_row(self, "", "v1", "Binding");
         let mut binding = decode::object(body, &row, options.validation, &request.warnings)?;
-        if !request.name.is_empty() && api::meta::name(&binding) != request.name {
+        if !request.name.is_empty() && apimachinery::meta::name(&binding) != request.name {
             return Err(ApiError::bad_request("name in URL does not match name in Binding object"));
         }
         decode::place(&mut binding, &request.namespace, &request.name)?;
-        let named = Request { name: api::meta::name(&binding).to_owned(), ..request.clone() };
+        let named =
+            Request { name: apimachinery::meta::name(&binding).to_owned(), ..request.clone() };
         self.assign(&named, binding, options).await?;
         Ok(Outcome::Status { status: success(), code: 201 })
     }
@@ -82,7 +84,7 @@ impl Api {
         let row = kind_row(self, "", "v1", "Binding");
         admission::sent(self, request, &row, &mut binding, None).await?;
         let (kind, node) = (binding["target"]["kind"].text(), binding["target"]["name"].text());
-        let mut errors = api::error::FieldErrors::new();
+        let mut errors = apimachinery::error::FieldErrors::new();
         if !kind.is_empty() && kind != "Node" {
             errors.not_supported("target.kind", kind, &["Node", "<empty>"]);
         }
@@ -110,25 +112,25 @@ impl Api {
         options: &WriteOptions,
     ) -> Result<Outcome, ApiError> {
         let pods = self.resource("", "v1", "pods");
-        let now = api::time::format(self.clock.now());
+        let now = apimachinery::time::format(self.clock.now());
         let status =
             Request { resource: pods, subresource: "binding".into(), ..request.following() };
         let conflict = |message: String| ApiError::Conflict {
-            resource: api::error::ResourceName::new("", "pods/binding"),
+            resource: apimachinery::error::ResourceName::new("", "pods/binding"),
             name: request.name.clone(),
             message,
         };
-        let (uid, given) = (api::meta::uid(binding), &binding["metadata"]);
+        let (uid, given) = (apimachinery::meta::uid(binding), &binding["metadata"]);
         let topology = self.topology_of(node);
         let change = |old: Option<&Value>| {
             let old = old.ok_or_else(|| status.not_found())?;
-            if !uid.is_empty() && api::meta::uid(old) != uid {
+            if !uid.is_empty() && apimachinery::meta::uid(old) != uid {
                 return Err(conflict(format!(
                     "Precondition failed: UID in precondition: {uid}, UID in object meta: {}",
-                    api::meta::uid(old)
+                    apimachinery::meta::uid(old)
                 )));
             }
-            if api::meta::deletion_timestamp(old).is_some() {
+            if apimachinery::meta::deletion_timestamp(old).is_some() {
                 return Err(conflict(format!(
                     "pod {} is being deleted, cannot be assigned to a host",
                     request.name
@@ -161,7 +163,7 @@ impl Api {
             condition.set("status", "True");
             condition.set("lastProbeTime", Value::Null);
             condition.set("lastTransitionTime", now.as_str());
-            api::meta::set_condition(&mut object, condition);
+            apimachinery::meta::set_condition(&mut object, condition);
             Ok(Change::to(object))
         };
         self.modify(&status, change, &Track::None, options.dry_run).await
@@ -209,8 +211,10 @@ impl Api {
             }
             Action::Patch { kind, body, options, force } => {
                 let patch = match body.format {
-                    Format::Yaml => api::codec::yaml::parse(&body.bytes)?.value,
-                    Format::Json | Format::Protobuf => api::codec::json::parse(&body.bytes)?,
+                    Format::Yaml => apimachinery::codec::yaml::parse(&body.bytes)?.value,
+                    Format::Json | Format::Protobuf => {
+                        apimachinery::codec::json::parse(&body.bytes)?
+                    }
                 };
                 if *kind == PatchType::Apply && !options.manager_given {
                     return Err(super::update::no_manager());
@@ -243,7 +247,9 @@ impl Api {
         let applied = matches!(patch, ScaleChange::Patch(PatchType::Apply, ..));
         let track = if applied { Track::Apply } else { Track::Scale(options) };
         match self.modify(&main, change, &track, options.dry_run).await? {
-            Outcome::Object { object, .. } => Ok(render(&api::codec::json::parse(&object.json)?)),
+            Outcome::Object { object, .. } => {
+                Ok(render(&apimachinery::codec::json::parse(&object.json)?))
+            }
             other => Ok(other),
         }
     }
@@ -264,12 +270,16 @@ impl ScaleChange {
             Self::Whole(whole) => scale = whole.clone(),
             Self::Patch(PatchType::Apply, patch, _) => scale = patch.clone(),
             Self::Patch(PatchType::Json, patch, _) => {
-                scale = api::patch::json::apply(scale, patch)?;
+                scale = apimachinery::patch::json::apply(scale, patch)?;
             }
-            Self::Patch(_, patch, _) => api::patch::merge::apply(&mut scale, patch.clone()),
+            Self::Patch(_, patch, _) => {
+                apimachinery::patch::merge::apply(&mut scale, patch.clone())
+            }
         }
-        let Some(ty) = api::schema::of_kind("autoscaling", "v1", "Scale") else { return Ok(scale) };
-        let checked = api::codec::conform(scale.clone(), ty);
+        let Some(ty) = apimachinery::schema::of_kind("autoscaling", "v1", "Scale") else {
+            return Ok(scale);
+        };
+        let checked = apimachinery::codec::conform(scale.clone(), ty);
         let checked = checked
             .map_err(|error| super::update::patched_badly(scale.to_string(), error.message()))?;
         Ok(checked.value)
@@ -287,13 +297,13 @@ impl ScaleChange {
         let replicas = scale.int_at(&["spec", "replicas"]);
         // A custom object is validated under its own field names.
         if let Some(replicas) = replicas.filter(|n| *n < 0 && !request.resource.custom) {
-            let mut errors = api::error::FieldErrors::new();
+            let mut errors = apimachinery::error::FieldErrors::new();
             errors.invalid("spec.replicas", replicas, "must be greater than or equal to 0");
             return Err(ApiError::invalid("autoscaling", "Scale", &request.name, errors));
         }
-        let uid = api::meta::uid(&scale);
-        if !uid.is_empty() && uid != api::meta::uid(old) {
-            return Err(super::update::uid_conflict(request, uid, api::meta::uid(old)));
+        let uid = apimachinery::meta::uid(&scale);
+        if !uid.is_empty() && uid != apimachinery::meta::uid(old) {
+            return Err(super::update::uid_conflict(request, uid, apimachinery::meta::uid(old)));
         }
         let path = dotted(&paths.spec_replicas);
         let mut object = if let Self::Patch(PatchType::Apply, _, force) = self {
@@ -303,10 +313,10 @@ impl ScaleChange {
             object.set_at(&path, replicas.unwrap_or(0));
             object
         };
-        let version = api::meta::resource_version(&scale).to_owned();
-        let pinned = !version.is_empty() && version != api::meta::resource_version(old);
+        let version = apimachinery::meta::resource_version(&scale).to_owned();
+        let pinned = !version.is_empty() && version != apimachinery::meta::resource_version(old);
         if pinned {
-            api::meta::set(&mut object, "resourceVersion", version);
+            apimachinery::meta::set(&mut object, "resourceVersion", version);
         }
         Ok(Change { pinned, ..Change::to(object) })
     }
@@ -328,7 +338,7 @@ fn apply_scale(
     if let Some(replicas) = replicas {
         config.set_at(path, replicas);
     }
-    api::patch::apply::apply(Some(old), &config, resource, writer, force)
+    api::managedfields::apply(Some(old), &config, resource, writer, force)
 }
 
 fn dotted(path: &str) -> Vec<&str> {
@@ -408,10 +418,10 @@ mod tests {
         let catalog = api::catalog::Catalog::builtin();
         let row = catalog.find("apps", "v1", "deployments").unwrap();
         let now = jiff::Timestamp::UNIX_EPOCH;
-        let config = api::json!({"apiVersion": "apps/v1", "kind": "Deployment",
+        let config = apimachinery::json!({"apiVersion": "apps/v1", "kind": "Deployment",
             "metadata": {"name": "d"}, "spec": {"replicas": 2}});
         let first = Writer { manager: "a", subresource: "", now };
-        let old = api::patch::apply::apply(None, &config, row, first, false).unwrap();
+        let old = api::managedfields::apply(None, &config, row, first, false).unwrap();
         let scaler = Writer { manager: "b", subresource: "scale", now };
         let scale = |replicas, force| {
             apply_scale(&old, &["spec", "replicas"], Some(replicas), row, scaler, force)

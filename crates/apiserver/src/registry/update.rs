@@ -3,19 +3,20 @@
 use std::sync::Arc;
 
 use api::catalog::Resource;
-use api::codec::Decoded;
-use api::error::ApiError;
-use api::object::Value;
 use api::strategy;
+use apimachinery::codec::Decoded;
+use apimachinery::error::ApiError;
+use apimachinery::value::Value;
 use parking_lot::Mutex;
 
 use super::commit::{Claims, Committed};
 use super::create::Track;
 use super::{Api, decode};
-use crate::admission::{self, quota};
-use crate::hooks;
+use crate::admission;
+use crate::admission::plugins::resource_quota;
+use crate::registry::resources;
 use crate::request::{Body, FieldValidation, Format, Outcome, PatchType, Request, WriteOptions};
-use crate::storage::entry::Entry;
+use crate::storage::cacher::entry::Entry;
 
 /// What a patch is to upstream's code.
 const ANY_OBJECT: &str = "map[string]interface {}";
@@ -52,18 +53,19 @@ impl Api {
         let resource = &request.resource;
         let mut object = decode::object(body, resource, options.validation, &request.warnings)?;
         let namespace = if resource.namespaced { request.namespace.as_str() } else { "" };
-        if api::meta::name(&object).is_empty() {
+        if apimachinery::meta::name(&object).is_empty() {
             return Err(nameless(request));
         }
         decode::place(&mut object, namespace, &request.name)?;
         // Version 0 is none.
-        let version = api::meta::resource_version(&object).trim_start_matches('0').to_owned();
+        let version =
+            apimachinery::meta::resource_version(&object).trim_start_matches('0').to_owned();
         if !version.is_empty() && version.parse::<u64>().is_err() {
             return Err(ApiError::Unexpected(format!(
                 "strconv.ParseUint: parsing {version:?}: invalid syntax"
             )));
         }
-        let uid = api::meta::uid(&object).to_owned();
+        let uid = apimachinery::meta::uid(&object).to_owned();
         let track = Track::Update(options);
         // Most objects are written at the first try: only another one reads the body again.
         let first = Mutex::new(Some(object));
@@ -85,8 +87,8 @@ impl Api {
             }
             None => Err(request.not_found()),
             Some(old) => {
-                if !uid.is_empty() && uid != api::meta::uid(old) {
-                    return Err(uid_conflict(request, &uid, api::meta::uid(old)));
+                if !uid.is_empty() && uid != apimachinery::meta::uid(old) {
+                    return Err(uid_conflict(request, &uid, apimachinery::meta::uid(old)));
                 }
                 if version.is_empty() && resource.update_needs_version {
                     return Err(needs_version(request));
@@ -117,13 +119,15 @@ impl Api {
             let old = old.ok_or_else(|| request.not_found())?;
             let patched = || -> Result<Value, ApiError> {
                 Ok(match kind {
-                    PatchType::Json => api::patch::json::apply(old.clone(), &patch)?,
-                    PatchType::Strategic => {
-                        api::patch::strategic::apply(old.clone(), &patch, &resource.schema)?
-                    }
+                    PatchType::Json => apimachinery::patch::json::apply(old.clone(), &patch)?,
+                    PatchType::Strategic => apimachinery::patch::strategic::apply(
+                        old.clone(),
+                        &patch,
+                        &resource.schema,
+                    )?,
                     PatchType::Merge | PatchType::Apply => {
                         let mut target = old.clone();
-                        api::patch::merge::apply(&mut target, patch.clone());
+                        apimachinery::patch::merge::apply(&mut target, patch.clone());
                         target
                     }
                 })
@@ -131,17 +135,17 @@ impl Api {
             // Once more, to be shown as it was before it was read as its kind.
             let badly = |detail| match patched() {
                 _ if kind == PatchType::Strategic => {
-                    patched_badly(api::codec::go_text(&patch), detail)
+                    patched_badly(apimachinery::codec::go_text(&patch), detail)
                 }
                 Ok(shown) => patched_badly(shown.to_string(), detail),
                 Err(error) => error,
             };
             // What a patch does not name is as it was stored.
             let named = (kind != PatchType::Json && !resource.custom).then_some(&patch);
-            let decoded = api::codec::conform_named(patched()?, &resource.schema, named);
+            let decoded = apimachinery::codec::conform_named(patched()?, &resource.schema, named);
             let decoded = decoded.map_err(|error| {
                 let detail = match &error {
-                    api::codec::DecodeError::Mismatch { found, wanted, .. }
+                    apimachinery::codec::DecodeError::Mismatch { found, wanted, .. }
                         if kind == PatchType::Strategic =>
                     {
                         not_restored(found, wanted)
@@ -156,16 +160,21 @@ impl Api {
             }
             decode::strictness(&strict, resource, options.validation, &request.warnings)?;
             let mut object = decoded.value;
-            let version = api::meta::resource_version(&object);
-            let pinned = !version.is_empty() && version != api::meta::resource_version(old);
-            if api::meta::name(&object).is_empty() {
+            let version = apimachinery::meta::resource_version(&object);
+            let pinned =
+                !version.is_empty() && version != apimachinery::meta::resource_version(old);
+            if apimachinery::meta::name(&object).is_empty() {
                 return Err(nameless(request));
             }
             if !resource.custom {
                 decode::assume_kind(&mut object, resource);
             }
             same_kind(&mut object, old, resource)?;
-            decode::place(&mut object, api::meta::namespace(old), api::meta::name(old))?;
+            decode::place(
+                &mut object,
+                apimachinery::meta::namespace(old),
+                apimachinery::meta::name(old),
+            )?;
             Ok(Change { object, pinned })
         };
         let track = Track::Update(options);
@@ -184,9 +193,9 @@ impl Api {
             return Err(no_manager());
         }
         let decoded = match body.format {
-            Format::Json | Format::Protobuf => api::codec::json::parse(&body.bytes)
+            Format::Json | Format::Protobuf => apimachinery::codec::json::parse(&body.bytes)
                 .map(|value| Decoded { value, strict: Vec::new() }),
-            Format::Yaml => api::codec::yaml::parse(&body.bytes),
+            Format::Yaml => apimachinery::codec::yaml::parse(&body.bytes),
         }
         .map_err(|error| {
             ApiError::BadRequest(format!("error decoding YAML: {}", error.message()))
@@ -200,7 +209,7 @@ impl Api {
         decode::strictness(&decoded.strict, resource, options.validation, &request.warnings)?;
         let patch = decoded.value;
         if patch.as_object().is_none() {
-            let why = api::codec::misread(&patch, ANY_OBJECT);
+            let why = apimachinery::codec::misread(&patch, ANY_OBJECT);
             return Err(ApiError::BadRequest(format!(
                 "error decoding YAML: error unmarshaling JSON: while decoding JSON: {why}"
             )));
@@ -210,28 +219,28 @@ impl Api {
         let now = self.clock.now();
         let change = |old: Option<&Value>| {
             if old.is_none()
-                && (!request.subresource.is_empty() || !api::meta::uid(&patch).is_empty())
+                && (!request.subresource.is_empty() || !apimachinery::meta::uid(&patch).is_empty())
             {
-                return Err(match api::meta::uid(&patch) {
+                return Err(match apimachinery::meta::uid(&patch) {
                     "" => request.not_found(),
                     uid => no_such_uid(request, uid),
                 });
             }
-            let writer = api::patch::apply::Writer {
+            let writer = api::managedfields::Writer {
                 manager: &options.manager,
                 subresource: &request.subresource,
                 now,
             };
-            let merged = api::patch::apply::apply(old, &patch, resource, writer, force)?;
+            let merged = api::managedfields::apply(old, &patch, resource, writer, force)?;
             let mut object = as_its_kind(merged, &patch, request)?;
-            if api::meta::name(&object).is_empty() && !options.named_by_key {
+            if apimachinery::meta::name(&object).is_empty() && !options.named_by_key {
                 return Err(nameless(request));
             }
             let namespace = if resource.namespaced { request.namespace.as_str() } else { "" };
             decode::place(&mut object, namespace, &request.name)?;
-            let version = api::meta::resource_version(&patch);
+            let version = apimachinery::meta::resource_version(&patch);
             if !version.is_empty() {
-                api::meta::set(&mut object, "resourceVersion", version);
+                apimachinery::meta::set(&mut object, "resourceVersion", version);
             }
             Ok(Change { pinned: !version.is_empty(), ..Change::to(object) })
         };
@@ -306,7 +315,7 @@ impl Api {
                 }
                 Committed::Done(entry.clone())
             } else if dry_run {
-                quota::claim(self, resource, &object, Some(&old), &mut claims)?;
+                resource_quota::claim(self, resource, &object, Some(&old), &mut claims)?;
                 Committed::Done(self.ready(resource, object).await?.entry(entry.revision))
             } else {
                 self.swap(resource, object, old, entry, claims).await?
@@ -341,11 +350,11 @@ impl Api {
     ) -> Result<Committed, ApiError> {
         object.remove_at(&["metadata", "resourceVersion"]);
         if super::delete::released(resource, &object) {
-            let claims = hooks::on_delete(self, resource, &old);
+            let claims = resources::on_delete(self, resource, &old);
             // The answer shows the object as this write left it.
             return self.remove(resource, self.ready(resource, object).await?, entry, claims).await;
         }
-        quota::claim(self, resource, &object, Some(&old), &mut claims)?;
+        resource_quota::claim(self, resource, &object, Some(&old), &mut claims)?;
         drop(old);
         self.put(resource, &self.ready(resource, object).await?, entry.revision, claims).await
     }
@@ -357,7 +366,8 @@ impl Api {
         track: &Track<'_>,
         dry_run: bool,
     ) -> Result<Outcome, ApiError> {
-        let create = crate::layers::rbac::Attributes { verb: "create", ..request.attributes() };
+        let create =
+            crate::authorization::rbac::Attributes { verb: "create", ..request.attributes() };
         self.authorizer.check(&request.user, &create)?;
         if !request.resource.has_verb("create") && !request.resource.custom {
             return Err(ApiError::MethodNotAllowed);
@@ -377,13 +387,16 @@ impl Api {
     ) -> Result<Decided, ApiError> {
         let resource = &request.resource;
         if let Some(old) = old {
-            admission::node_restriction::check_before_update(request, old)?;
+            admission::plugins::node_restriction::check_before_update(request, old)?;
         }
         let Change { mut object, pinned } = change(old)?;
         let Some(old) = old else {
             return Ok(Decided { object, pinned, claims: Claims::default() });
         };
-        if pinned && api::meta::resource_version(&object) != api::meta::resource_version(old) {
+        if pinned
+            && apimachinery::meta::resource_version(&object)
+                != apimachinery::meta::resource_version(old)
+        {
             return Err(ApiError::modified(resource.resource_name(), &request.name));
         }
         api::defaults::apply(&mut object, resource);
@@ -398,20 +411,21 @@ impl Api {
             "" => strategy::prepare_for_update(review.object, compared, resource),
             "status" => strategy::prepare_for_status_update(review.object, old, resource),
             _ => {
-                hooks::prepare_subresource(request, review.object, old)?;
+                resources::prepare_subresource(request, review.object, old)?;
                 api::defaults::apply(review.object, resource);
             }
         }
-        hooks::complete(self, resource, review.object, Some(old));
+        resources::complete(self, resource, review.object, Some(old));
         // Only now is it known what of the change is left: an empty list may be stored as none.
-        api::patch::apply::settle_unchanged(old, review.object);
+        api::managedfields::settle_unchanged(old, review.object);
         let errors = match request.subresource.as_str() {
-            "" => api::rules::validate_update(resource, review.object, compared),
+            "" => api::validation::validate_update(resource, review.object, compared),
             // What these write is not the client's own choice.
-            "binding" | "finalize" => api::error::FieldErrors::new(),
+            "binding" | "finalize" => apimachinery::error::FieldErrors::new(),
             _ => {
-                let mut errors = api::rules::validate_status_update(resource, review.object, old);
-                hooks::check_subresource(request, review.object, old, &mut errors);
+                let mut errors =
+                    api::validation::validate_status_update(resource, review.object, old);
+                resources::check_subresource(request, review.object, old, &mut errors);
                 errors
             }
         };
@@ -419,10 +433,10 @@ impl Api {
             let group = &resource.storage_group;
             return Err(ApiError::invalid(group, &resource.kind, &request.name, errors));
         }
-        request.warnings.add(api::rules::warnings(resource, review.object, Some(old)));
+        request.warnings.add(api::validation::warnings(resource, review.object, Some(old)));
         let claims = match super::delete::released(resource, review.object) {
             true => Claims::default(),
-            false => hooks::choose(self, resource, review.object, Some(old))?,
+            false => resources::choose(self, resource, review.object, Some(old))?,
         };
         admission::validate(&mut review).await?;
         Ok(Decided { object, pinned, claims })
@@ -438,12 +452,12 @@ struct Decided {
 
 /// Whether a write would change nothing. The record of owners keeps its times then.
 fn same(new: &Value, old: &Value) -> bool {
-    api::meta::same_but(new, old, "resourceVersion")
+    apimachinery::meta::same_but(new, old, "resourceVersion")
 }
 
 fn same_kind(object: &mut Value, old: &Value, resource: &Resource) -> Result<(), ApiError> {
-    let (version, kind) = api::meta::type_meta(object);
-    let (expected_version, expected) = api::meta::type_meta(old);
+    let (version, kind) = apimachinery::meta::type_meta(object);
+    let (expected_version, expected) = apimachinery::meta::type_meta(old);
     if kind != expected && resource.custom {
         return Err(decode::wrong_custom_kind(object, resource));
     }
@@ -463,7 +477,7 @@ fn same_kind(object: &mut Value, old: &Value, resource: &Resource) -> Result<(),
 
 /// A patch, and what a strict reader objects to in it. Those that are merged are objects.
 fn read_patch(body: &Body, kind: PatchType) -> Result<Decoded, ApiError> {
-    let mut patch = api::codec::json::parse_strict(&body.bytes).map_err(|error| {
+    let mut patch = apimachinery::codec::json::parse_strict(&body.bytes).map_err(|error| {
         ApiError::BadRequest(format!("error decoding patch: {}", error.message()))
     })?;
     if kind == PatchType::Json {
@@ -482,14 +496,14 @@ fn read_patch(body: &Body, kind: PatchType) -> Result<Decoded, ApiError> {
     if patch.value.as_object().is_some() {
         return Ok(patch);
     }
-    let why = api::codec::misread(&patch.value, ANY_OBJECT);
+    let why = apimachinery::codec::misread(&patch.value, ANY_OBJECT);
     let head = if kind == PatchType::Merge { "error decoding patch: " } else { "" };
     Err(ApiError::BadRequest(format!("{head}{why}")))
 }
 
 /// A patch whose result is no object of its kind; the result is shown as text, as upstream does.
 pub(super) fn patched_badly(shown: String, detail: String) -> ApiError {
-    let mut errors = api::error::FieldErrors::new();
+    let mut errors = apimachinery::error::FieldErrors::new();
     errors.invalid("patch", shown, detail);
     ApiError::invalid("", "", "", errors)
 }
@@ -517,13 +531,13 @@ fn not_restored(found: &str, wanted: &str) -> String {
 fn as_its_kind(merged: Value, patch: &Value, request: &Request) -> Result<Value, ApiError> {
     let resource = &request.resource;
     if resource.custom {
-        let errors = api::crd::applied_nulls(resource, &merged, &request.subresource);
+        let errors = api::apiextensions::applied_nulls(resource, &merged, &request.subresource);
         if errors.is_empty() {
             return Ok(merged);
         }
         return Err(ApiError::invalid(&resource.group, &resource.kind, &request.name, errors));
     }
-    let read = api::codec::conform_named(merged, &resource.schema, Some(patch));
+    let read = apimachinery::codec::conform_named(merged, &resource.schema, Some(patch));
     read.map(|read| read.value).map_err(|error| {
         let why = error.message();
         ApiError::Unexpected(format!("failed to convert new object to proper version: {why}"))
@@ -532,9 +546,9 @@ fn as_its_kind(merged: Value, patch: &Value, request: &Request) -> Result<Value,
 
 /// What an apply configuration must and must not say of itself.
 fn check_applied(patch: &Value, resource: &Resource) -> Result<(), ApiError> {
-    let (version, kind) = api::meta::type_meta(patch);
+    let (version, kind) = apimachinery::meta::type_meta(patch);
     if kind != resource.kind || version != resource.api_version() {
-        let (group, version) = api::catalog::split_api_version(version);
+        let (group, version) = apimachinery::meta::split_api_version(version);
         return Err(ApiError::BadRequest(format!(
             "invalid object type: {group}/{version}, Kind={kind}"
         )));
@@ -556,7 +570,7 @@ fn no_such_uid(request: &Request, uid: &str) -> ApiError {
 }
 
 pub(super) fn no_manager() -> ApiError {
-    let mut errors = api::error::FieldErrors::new();
+    let mut errors = apimachinery::error::FieldErrors::new();
     errors.required("fieldManager", "is required for apply patch");
     ApiError::invalid("meta.k8s.io", "PatchOptions", "", errors)
 }
@@ -569,7 +583,7 @@ fn nameless(request: &Request) -> ApiError {
 }
 
 fn needs_version(request: &Request) -> ApiError {
-    let mut errors = api::error::FieldErrors::new();
+    let mut errors = apimachinery::error::FieldErrors::new();
     errors.invalid("metadata.resourceVersion", 0, "must be specified for an update");
     let resource = &request.resource;
     ApiError::invalid(&resource.group, &resource.plural, &request.name, errors)

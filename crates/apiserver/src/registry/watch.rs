@@ -4,16 +4,16 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use api::catalog::Resource;
-use api::error::ApiError;
+use apimachinery::error::ApiError;
 use tokio::sync::oneshot::error::TryRecvError;
 
 use super::list::{Filter, converts, parse_version, served};
-use super::{Api, forms, shelf_key};
-use crate::layers::node_component::{NodeBinding, Redaction};
+use super::{Api, conversion, shelf_key};
+use crate::authorization::node_component::{NodeBinding, Redaction};
 use crate::request::{ListOptions, Outcome, Request, WatchOptions};
-use crate::storage::cache::{Cache, Change, Next, Shelf};
-use crate::storage::entry::Entry;
-use crate::storage::sleepers::{Alarm, Interest};
+use crate::storage::cacher::entry::Entry;
+use crate::storage::cacher::watcher_index::{Alarm, Interest};
+use crate::storage::cacher::{Cache, Change, Next, Shelf};
 
 /// Changes taken from the shelf at once.
 const BATCH_CHANGES: usize = 256;
@@ -150,7 +150,7 @@ impl Watcher {
     /// A change with its objects as the resource shows them.
     async fn shown(&self, change: &Change) -> Result<Change, ApiError> {
         let entries = change.before.iter().chain([&change.entry]).cloned().collect();
-        let mut shown = forms::shown(&self.cache, &self.resource, entries).await?;
+        let mut shown = conversion::shown(&self.cache, &self.resource, entries).await?;
         let entry = shown.pop().unwrap_or_else(|| change.entry.clone());
         let Change { revision, deleted, .. } = *change;
         Ok(Change { revision, key: change.key.clone(), entry, before: shown.pop(), deleted })
@@ -292,7 +292,7 @@ impl Api {
         let newest = changed.max(watcher.at);
         watcher.at = newest;
         let found = found.into_iter().map(|(_, entry)| entry).collect();
-        for entry in forms::shown(&self.cache, &watcher.resource, found).await? {
+        for entry in conversion::shown(&self.cache, &watcher.resource, found).await? {
             if watcher.filter.passes(&entry) {
                 watcher.ready.push_back(watcher.show(EventKind::Added, entry));
             }
@@ -307,7 +307,7 @@ impl Api {
 /// Refuses options that make no sense together.
 fn check(options: &WatchOptions) -> Result<(), ApiError> {
     let list: &ListOptions = &options.list;
-    let mut errors = api::error::FieldErrors::new();
+    let mut errors = apimachinery::error::FieldErrors::new();
     if options.initial_events.is_some() {
         if list.version_match != "NotOlderThan" {
             errors.forbidden(

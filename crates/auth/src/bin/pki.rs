@@ -2,7 +2,7 @@
 #![allow(clippy::disallowed_methods)] // a program of its own, which needs the date once
 
 use anyhow::Context as _;
-use auth::cluster::Cluster;
+use auth::cert_dir::Cluster;
 use auth::pki::Subject;
 
 const USAGE: &str = "ironclad-pki makes what is missing of a cluster's certificates
@@ -34,7 +34,7 @@ fn main() -> anyhow::Result<()> {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?.as_secs();
     let cluster = Cluster::open(std::path::Path::new(&dir), i64::try_from(now)?)?;
     cluster.components()?;
-    let hosts = auth::cluster::API_HOSTS.iter().map(ToString::to_string).chain(hosts);
+    let hosts = auth::cert_dir::API_HOSTS.iter().map(ToString::to_string).chain(hosts);
     let subject = Subject::client("kube-apiserver", None).serving(hosts);
     cluster.pair("apiserver", &subject, true)?;
     for (name, address) in nodes {

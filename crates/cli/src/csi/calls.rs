@@ -6,8 +6,8 @@
 use std::collections::HashMap;
 
 use anyhow::{Context as _, ensure};
-use client::act::reference;
-use client::transport::{Delete, Object};
+use client::client::{Delete, Object};
+use client::plan::reference;
 use client::{Key, Patch};
 use k8s_openapi::api::core::v1::{
     Node, PersistentVolume, PersistentVolumeClaim, Secret, SecretReference,

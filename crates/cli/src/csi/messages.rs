@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, HashMap};
 
 use anyhow::{Context as _, bail, ensure};
-use api::quantity::Quantity;
-use client::act::reference;
-use client::transport::Object;
+use apimachinery::quantity::Quantity;
+use client::client::Object;
+use client::plan::reference;
 use k8s_openapi::api::core::v1::{
     CSIPersistentVolumeSource, Node, PersistentVolume, PersistentVolumeClaim, SecretReference,
 };

@@ -1,8 +1,8 @@
 //! A page of headings and values in columns, and the kinds that fit on it without more. Pure.
 
-use api::object::{Map, Value};
-use api::quantity::Quantity;
-use api::time::Timestamp;
+use apimachinery::quantity::Quantity;
+use apimachinery::time::Timestamp;
+use apimachinery::value::{Map, Value};
 
 use super::{items, joined, pairs, plain, text};
 
@@ -42,9 +42,9 @@ impl Page {
 
     /// What every object begins with.
     pub(super) fn head(&mut self, object: &Value) {
-        self.put(0, "Name", api::meta::name(object));
-        if !api::meta::namespace(object).is_empty() {
-            self.put(0, "Namespace", api::meta::namespace(object));
+        self.put(0, "Name", apimachinery::meta::name(object));
+        if !apimachinery::meta::namespace(object).is_empty() {
+            self.put(0, "Namespace", apimachinery::meta::namespace(object));
         }
     }
 
@@ -111,10 +111,10 @@ impl Page {
         self.line(1, &["----", "------", "----", "----", "-------"]);
         for event in &events {
             let count = event.int_at(&["series", "count"]).or(event.int_at(&["count"]));
-            let mut age = api::time::age(Some(&last(event)), self.now);
+            let mut age = apimachinery::time::age(Some(&last(event)), self.now);
             if let Some(count) = count.filter(|count| *count > 1) {
                 let first = event.str_at(&["firstTimestamp"]).or(event.str_at(&["eventTime"]));
-                age = format!("{age} (x{count} over {})", api::time::age(first, self.now));
+                age = format!("{age} (x{count} over {})", apimachinery::time::age(first, self.now));
             }
             let from = [&["source", "component"][..], &["reportingComponent"]];
             let from = from.iter().find_map(|path| event.str_at(path)).unwrap_or_default();
@@ -124,7 +124,7 @@ impl Page {
     }
 
     pub(super) fn age(&self, object: &Value) -> String {
-        api::time::age(api::meta::creation_timestamp(object), self.now)
+        apimachinery::time::age(apimachinery::meta::creation_timestamp(object), self.now)
     }
 
     /// The page with its columns aligned: a column is as wide as its widest cell in lines next to each other.
@@ -161,7 +161,7 @@ impl Page {
 
 /// A time as people write it.
 fn moment(text: &str) -> Option<String> {
-    let time = api::time::parse(text)?;
+    let time = apimachinery::time::parse(text)?;
     Some(time.strftime("%a, %d %b %Y %H:%M:%S +0000").to_string())
 }
 
@@ -170,7 +170,7 @@ pub(super) fn generic(page: &mut Page, object: &Value) {
     page.head(object);
     page.labels(0, object);
     page.annotations(0, object);
-    let (version, kind) = api::meta::type_meta(object);
+    let (version, kind) = apimachinery::meta::type_meta(object);
     page.put(0, "API Version", version);
     page.put(0, "Kind", kind);
     let shown = ["name", "namespace", "labels", "annotations", "managedFields"];
@@ -323,8 +323,8 @@ fn endpoints(port: &Value, slices: &[Value]) -> String {
 }
 
 pub(super) fn node(page: &mut Page, node: &Value, pods: &[Value]) {
-    page.put(0, "Name", api::meta::name(node));
-    let roles: Vec<&str> = api::meta::labels(node)
+    page.put(0, "Name", apimachinery::meta::name(node));
+    let roles: Vec<&str> = apimachinery::meta::labels(node)
         .filter_map(|(key, _)| key.strip_prefix("node-role.kubernetes.io/"))
         .collect();
     page.put(0, "Roles", roles.join(","));
@@ -417,7 +417,10 @@ fn usage(page: &mut Page, node: &Value, pods: &[Value]) {
     };
     let mut totals = vec![None; columns.len()];
     for pod in live {
-        let mut cells = vec![api::meta::namespace(pod).to_owned(), api::meta::name(pod).to_owned()];
+        let mut cells = vec![
+            apimachinery::meta::namespace(pod).to_owned(),
+            apimachinery::meta::name(pod).to_owned(),
+        ];
         for ((name, what), total) in columns.iter().zip(&mut totals) {
             let mut sum = None;
             for container in items(pod, &["spec", "containers"]) {
@@ -444,11 +447,11 @@ mod tests {
     use super::*;
 
     fn value(text: &str) -> Value {
-        api::codec::json::parse(text.as_bytes()).unwrap()
+        apimachinery::codec::json::parse(text.as_bytes()).unwrap()
     }
 
     fn page() -> Page {
-        Page::new(api::time::parse("2024-01-01T00:10:00Z").unwrap())
+        Page::new(apimachinery::time::parse("2024-01-01T00:10:00Z").unwrap())
     }
 
     #[test]

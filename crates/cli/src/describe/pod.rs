@@ -1,6 +1,6 @@
 //! Pods, and what makes them from a template. Pure.
 
-use api::object::Value;
+use apimachinery::value::Value;
 
 use super::page::Page;
 use super::{items, joined, pairs, plain, text};
@@ -22,7 +22,7 @@ pub(super) fn pod(page: &mut Page, pod: &Value) {
     }
     page.labels(0, pod);
     page.annotations(0, pod);
-    match api::meta::deletion_timestamp(pod) {
+    match apimachinery::meta::deletion_timestamp(pod) {
         Some(_) => {
             let grace = pod.int_at(&["metadata", "deletionGracePeriodSeconds"]).unwrap_or(0);
             page.put(0, "Status", "Terminating");
@@ -45,7 +45,7 @@ pub(super) fn pod(page: &mut Page, pod: &Value) {
     for address in addresses {
         page.put(1, "IP", text(address, &["ip"]));
     }
-    if let Some(owner) = api::meta::controller(pod) {
+    if let Some(owner) = apimachinery::meta::controller(pod) {
         let (kind, name) = (text(owner, &["kind"]), text(owner, &["name"]));
         page.put(0, "Controlled By", format!("{kind}/{name}"));
     }
@@ -349,19 +349,19 @@ pub(super) fn deployment(page: &mut Page, object: &Value, sets: &[Value]) {
 /// The ReplicaSet of the newest revision, and those before it that still have pods or once had.
 fn replica_sets(deployment: &Value, sets: &[Value]) -> (String, String) {
     let revision = |set: &Value| -> i64 {
-        let text = api::meta::annotation(set, "deployment.kubernetes.io/revision");
+        let text = apimachinery::meta::annotation(set, "deployment.kubernetes.io/revision");
         text.and_then(|t| t.parse().ok()).unwrap_or(0)
     };
     let owned = |set: &&Value| {
-        let owner = api::meta::controller(set).and_then(|c| c.str_at(&["uid"]));
-        owner == Some(api::meta::uid(deployment))
+        let owner = apimachinery::meta::controller(set).and_then(|c| c.str_at(&["uid"]));
+        owner == Some(apimachinery::meta::uid(deployment))
     };
     let mut sets: Vec<&Value> = sets.iter().filter(owned).collect();
     sets.sort_by_key(|set| revision(set));
     let line = |set: &Value| {
         let made = set.int_at(&["status", "replicas"]).unwrap_or(0);
         let wanted = set.int_at(&["spec", "replicas"]).unwrap_or(0);
-        format!("{} ({made}/{wanted} replicas created)", api::meta::name(set))
+        format!("{} ({made}/{wanted} replicas created)", apimachinery::meta::name(set))
     };
     let newest = sets.pop().map(line).unwrap_or_default();
     (newest, sets.into_iter().map(line).collect::<Vec<_>>().join(", "))
@@ -372,12 +372,12 @@ mod tests {
     use super::*;
 
     fn value(text: &str) -> Value {
-        api::codec::json::parse(text.as_bytes()).unwrap()
+        apimachinery::codec::json::parse(text.as_bytes()).unwrap()
     }
 
     #[test]
     fn a_pod_is_described() {
-        let mut page = Page::new(api::time::parse("2024-01-01T00:10:00Z").unwrap());
+        let mut page = Page::new(apimachinery::time::parse("2024-01-01T00:10:00Z").unwrap());
         pod(
             &mut page,
             &value(

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, bail, ensure};
-use auth::cluster::{API_HOSTS, Cluster, read_pair};
+use auth::cert_dir::{API_HOSTS, Cluster, read_pair};
 use auth::pki::Subject;
 
 use super::{DAEMONS, DATA, Daemon, File, OWED, Place, SETTINGS, Source, shared, unit};

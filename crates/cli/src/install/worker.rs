@@ -4,9 +4,9 @@
 use std::net::IpAddr;
 
 use anyhow::{Context as _, ensure};
-use auth::cluster::read_pair;
+use auth::cert_dir::read_pair;
 use client::Client;
-use client::transport::Scope;
+use client::client::Scope;
 use daemon::Context;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use tokio_util::sync::CancellationToken;

@@ -244,7 +244,7 @@ mod tests {
             let mut info: ConfigMap = serde_json::from_value(json!({"data": data})).unwrap();
             let plan = |info: &ConfigMap| BootstrapSigner::reconcile(&(Arc::new(info.clone()), tokens.clone()), now());
             for action in plan(&info).actions {
-                let client::act::Op::Patch { patch: client::Patch::Merge(change), .. } = action.op else { panic!("a merge") };
+                let client::plan::Op::Patch { patch: client::Patch::Merge(change), .. } = action.op else { panic!("a merge") };
                 info = crate::controllers::merged(&info, &change);
             }
             assert!(plan(&info).is_empty());

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::act::{controlled_by, reference};
-use client::transport::Delete;
+use client::client::Delete;
+use client::plan::{controlled_by, reference};
 use client::{Action, Cache, Controller, Key, Plan, Wake};
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{CronJob, CronJobSpec, Job};
@@ -12,7 +12,7 @@ use k8s_openapi::api::core::v1::ObjectReference;
 use serde_json::{Value, json};
 
 use super::job::is_finished;
-use crate::pods::inherited;
+use crate::pod_control::inherited;
 use schedule::{MISSED_MAX, Schedule};
 
 mod schedule;
@@ -257,7 +257,7 @@ fn history(plan: Plan, cron: &CronJob, spec: &CronJobSpec, jobs: &[Arc<Job>]) ->
 #[cfg(test)]
 mod tests {
     use super::*;
-    use client::act::Op;
+    use client::plan::Op;
 
     struct Cluster {
         cron: CronJob,

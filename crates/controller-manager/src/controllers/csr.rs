@@ -6,10 +6,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use auth::csr::CertificateRequest;
 use auth::node_component::{is_node_component, node_group};
 use auth::pki::Authority;
-use auth::request::CertificateRequest;
-use client::queue::Queue;
+use client::workqueue::Queue;
 use client::{Action, Cache, Client, Controller, Error, Key, Kind, Patch, Plan, Wake};
 use daemon::Context;
 use jiff::Timestamp;

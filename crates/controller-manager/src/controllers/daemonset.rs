@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::act::controlled_by;
-use client::fit::{selected, tolerates};
+use client::plan::controlled_by;
+use client::scheduling_helpers::{selected, tolerates};
 use client::{Action, Cache, Controller, Error, Key, Plan, Wake};
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet};
@@ -17,10 +17,10 @@ use parking_lot::Mutex;
 use serde_json::json;
 
 use crate::creation_limits::CreationBatch;
-use crate::pods::{
+use crate::history::{self, HASH, Newest, hash_of};
+use crate::pod_control::{
     adopters, available_in, claim, inherited, is_controlled, is_ready, orphans, phase, picks, share,
 };
-use crate::revisions::{self, HASH, Newest, hash_of};
 
 /// Pods created or deleted at once.
 const BURST_PODS: usize = 250;
@@ -162,7 +162,7 @@ impl Controller for DaemonSets {
         let collisions = set.status.as_ref().and_then(|s| s.collision_count);
         let taken = |name: &str| seen.taken.contains(name);
         let (next, newest) =
-            revisions::sync(plan, set, &spec.template, &seen.revisions, collisions, taken);
+            history::sync(plan, set, &spec.template, &seen.revisions, collisions, taken);
         plan = next;
         let Some(newest) = newest else {
             let count = json!({"collisionCount": collisions.unwrap_or(0) + 1});
@@ -208,7 +208,7 @@ impl Controller for DaemonSets {
             plan = plan.requeue_after(Duration::from_secs(wait.unsigned_abs()));
         }
         let live = own.iter().map(|pod| hash_of(pod)).chain([newest.hash.as_str()]).collect();
-        plan = revisions::prune(plan, &seen.revisions, &live, spec.revision_history_limit);
+        plan = history::prune(plan, &seen.revisions, &live, spec.revision_history_limit);
         status(plan, seen, &by_node, &newest.hash, now)
     }
 
@@ -221,7 +221,7 @@ impl Controller for DaemonSets {
 fn relabel(own: &[Arc<Pod>], history: &[Arc<ControllerRevision>], newest: &Newest) -> Plan {
     let kept = history.iter().find(|r| r.metadata.name.as_ref() == Some(&newest.name));
     let same = history.iter().filter(|r| kept.is_some_and(|kept| kept.data == r.data));
-    let hashes: Vec<_> = same.map(|r| revisions::hash(r)).filter(|h| *h != newest.hash).collect();
+    let hashes: Vec<_> = same.map(|r| history::hash(r)).filter(|h| *h != newest.hash).collect();
     Plan::new().each(own.iter().filter(|pod| hashes.contains(&hash_of(pod))), |pod| {
         Action::merge(&**pod, json!({"metadata": {"labels": {HASH: newest.hash}}}))
     })
@@ -236,7 +236,7 @@ fn node_of(pod: &Pod) -> Option<&str> {
     if let Some(name) = spec.node_name.as_deref().filter(|n| !n.is_empty()) {
         return Some(name);
     }
-    let terms = &client::fit::required(spec)?.node_selector_terms;
+    let terms = &client::scheduling_helpers::required(spec)?.node_selector_terms;
     let fields = terms.iter().flat_map(|t| t.match_fields.iter().flatten());
     let names = fields.filter(|f| f.key == "metadata.name" && f.operator == "In");
     names.flat_map(|f| f.values.iter().flatten()).next().map(String::as_str)
@@ -439,7 +439,7 @@ impl<'a> Turn<'a> {
         let template = self.set.spec.as_ref().map(|s| s.template.clone()).unwrap_or_default();
         let mut metadata = inherited(template.metadata);
         let name = self.set.metadata.name.as_deref().unwrap_or_default();
-        metadata.generate_name = Some(crate::pods::prefix(name));
+        metadata.generate_name = Some(crate::pod_control::prefix(name));
         metadata.namespace.clone_from(&self.set.metadata.namespace);
         metadata.owner_references = Some(vec![controlled_by(self.set)]);
         let labels = metadata.labels.get_or_insert_default();

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::act::controlled_by;
+use client::plan::controlled_by;
 use client::{Action, Cache, Controller, Error, Key, Patch, Plan, Wake};
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentSpec, ReplicaSet};
@@ -14,7 +14,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::{Value, json};
 
-use crate::pods::{TEMPLATE_HASH, adopters, claim, is_ended, picks, template_hash};
+use crate::pod_control::{TEMPLATE_HASH, adopters, claim, is_ended, picks, template_hash};
 
 mod rollback;
 mod status;
@@ -194,7 +194,7 @@ fn meant(template: Option<&PodTemplateSpec>) -> PodTemplateSpec {
     let containers = spec.containers.iter_mut().chain(spec.init_containers.iter_mut().flatten());
     for resources in containers.filter_map(|c| c.resources.as_mut()).chain(&mut spec.resources) {
         for (_, amount) in resources.requests.iter_mut().chain(&mut resources.limits).flatten() {
-            if let Ok(parsed) = api::quantity::Quantity::parse(&amount.0) {
+            if let Ok(parsed) = apimachinery::quantity::Quantity::parse(&amount.0) {
                 amount.0 = format!("{}m", parsed.milli_value());
             }
         }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::cache::Changed;
+use client::informer::Changed;
 use client::{Action, Cache, Controller, Key, Plan, Wake};
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, StatefulSet};
@@ -17,9 +17,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::{Map, Value, json};
 
-use crate::pods::{candidates, is_ready, picks, selector_query, share};
+use crate::pod_control::{candidates, is_ready, picks, selector_query, share};
 
-pub mod scales;
+pub mod scale;
 pub mod stale;
 
 /// An evicted pod that is still there after this was not deleted after all.
@@ -99,7 +99,7 @@ impl Controller for Disruptions {
             let found = if is_cached(owner) {
                 scale(cache, &key.namespace, owner)
             } else {
-                let known = scales::of(owner, &key.namespace);
+                let known = scale::of(owner, &key.namespace);
                 let wait = if known.is_some() { NEXT_ANSWER } else { FIRST_ANSWER };
                 again = Some(again.map_or(wait, |soonest: Duration| soonest.min(wait)));
                 known.flatten().map(|count| (owner.uid.clone(), count))
@@ -278,7 +278,7 @@ fn conditions(seen: &Seen, allowed: bool, now: Timestamp) -> Vec<Value> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use client::act::Op;
+    use client::plan::Op;
 
     fn pod(name: &str, ready: bool) -> Arc<Pod> {
         let ready = if ready { "True" } else { "False" };

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use client::cache::Changed;
+use client::informer::Changed;
 use client::{Action, Cache, Controller, Key, Plan, Wake};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
@@ -14,7 +14,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::{Value, json};
 
-use crate::pods::{candidates, condition, is_ended, is_ready};
+use crate::pod_control::{candidates, condition, is_ended, is_ready};
 
 /// The label of what is behind a Service without an address of its own.
 pub(super) const HEADLESS: &str = "service.kubernetes.io/headless";
@@ -375,7 +375,7 @@ mod tests {
 
     fn made(plan: &Plan) -> Endpoints {
         match &plan.actions[0].op {
-            client::act::Op::Create { body, .. } => {
+            client::plan::Op::Create { body, .. } => {
                 serde_json::from_value(body.as_ref().clone()).unwrap()
             }
             other => panic!("{other:?}"),

@@ -6,9 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use client::act::{Op, controlled_by};
-use client::cache::Changed;
-use client::transport::Object;
+use client::client::Object;
+use client::informer::Changed;
+use client::plan::{Op, controlled_by};
 use client::{Action, Cache, Controller, Key, Plan, Wake};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
@@ -20,7 +20,7 @@ use super::endpoints::{
     published_pods_max, publishes_unready, reference, selected, services_of,
 };
 use crate::creation_limits::json_bytes;
-use crate::pods::{is_ended, is_ready};
+use crate::pod_control::{is_ended, is_ready};
 
 pub(crate) mod hints;
 pub mod mirroring;

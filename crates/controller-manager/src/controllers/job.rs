@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::act::controlled_by;
-use client::transport::Delete;
+use client::client::Delete;
+use client::plan::controlled_by;
 use client::{Action, Cache, Controller, Key, Plan, Wake};
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{Job, JobSpec, JobStatus};
@@ -17,22 +17,22 @@ use k8s_openapi::api::core::v1::{Namespace, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use serde_json::{Value, json};
 
-use self::strays::{tracked, tracking, untrack};
 use crate::creation_limits::{CreationBatch, PendingPodLimit};
-use crate::pods::{
+use crate::pod_control::{
     adopters, claim, inherited, is_active, is_ended, is_ready, orphans, phase, picks,
     rank_for_deletion,
 };
 use conditions::Conditions;
 use index_set::IndexSet;
+use orphans::{tracked, tracking, untrack};
 use policy::Verdict;
 
 mod backoff;
 mod conditions;
 mod index_set;
 mod indexes;
+pub mod orphans;
 mod policy;
-pub mod strays;
 
 /// What a pod carries until it is counted.
 const TRACKING: &str = "batch.kubernetes.io/job-tracking";

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use client::transport::Scope;
+use client::client::Scope;
 use client::{Cache, Client, Key, Kind, Patch};
 use daemon::{Backoff, Clock, Context};
 use jiff::Timestamp;

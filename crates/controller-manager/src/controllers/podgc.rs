@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::transport::Delete;
+use client::client::Delete;
 use client::{Action, Cache, Client, Executor, Plan};
 use daemon::{Context, jitter};
 use futures::StreamExt as _;
@@ -16,8 +16,8 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use tokio_util::sync::CancellationToken;
 
-use super::nodes::{is_out_of_service, ready_status};
-use crate::pods::{disrupted, is_ended, node_of};
+use super::node_lifecycle::{is_out_of_service, ready_status};
+use crate::pod_control::{disrupted, is_ended, node_of};
 
 /// How often pods are looked through. Only the cache is: nothing is asked of the API server.
 const PERIOD: Duration = Duration::from_secs(20);

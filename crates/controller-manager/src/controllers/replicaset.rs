@@ -5,8 +5,8 @@ use std::cmp::Ordering;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::act::controlled_by;
-use client::transport::Object;
+use client::client::Object;
+use client::plan::controlled_by;
 use client::{Action, Cache, Controller, Error, Key, Plan, Wake};
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::ReplicaSet;
@@ -15,7 +15,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, Time};
 use serde_json::{Value, json};
 
 use crate::creation_limits::PendingPodLimit;
-use crate::pods::{
+use crate::pod_control::{
     adopters, available_in, claim, inherited, is_active, is_ended, is_ready, orphans, picks,
     rank_for_deletion,
 };
@@ -276,7 +276,7 @@ impl Wanted<'_> {
         let template = self.template.cloned().unwrap_or_default();
         let mut metadata = inherited(template.metadata);
         let name = owner.metadata().name.as_deref().unwrap_or_default();
-        metadata.generate_name = Some(crate::pods::prefix(name));
+        metadata.generate_name = Some(crate::pod_control::prefix(name));
         metadata.namespace.clone_from(&owner.metadata().namespace);
         metadata.owner_references = Some(vec![controlled_by(owner)]);
         Pod { metadata, spec: template.spec, status: None }
@@ -356,7 +356,7 @@ mod tests {
             ReplicaSets::refused(&seen, &why, Timestamp::UNIX_EPOCH)
         };
         let status = |plan: &Plan| match &plan.actions.last().unwrap().op {
-            client::act::Op::Status { patch, .. } => patch["status"].clone(),
+            client::plan::Op::Status { patch, .. } => patch["status"].clone(),
             other => panic!("{other:?}"),
         };
         let mut set = set(2);

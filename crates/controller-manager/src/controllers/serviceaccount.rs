@@ -1,5 +1,7 @@
 //! Every namespace has a ServiceAccount `default`, and a ConfigMap with the cluster's authority.
 
+pub mod tokens;
+
 use std::sync::{Arc, OnceLock};
 
 use client::{Action, Cache, Controller, Key, Plan, Wake};

@@ -117,7 +117,7 @@ fn condition(
         all.iter().filter(|c| c.type_ != READY).map(|c| json!(c)).collect();
     conditions.push(json!({
         "type": READY, "status": status, "reason": reason, "message": message,
-        "lastTransitionTime": api::time::format(now),
+        "lastTransitionTime": apimachinery::time::format(now),
     }));
     Some(Action::status(cidr, json!({"conditions": conditions})))
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::act::controlled_by;
+use client::plan::controlled_by;
 use client::{Action, Cache, Controller, Error, Key, Plan, Wake};
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{ControllerRevision, StatefulSet, StatefulSetSpec};
@@ -16,10 +16,10 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::{Value, json};
 
 use crate::creation_limits::{CreationBatch, PendingPodLimit, slow_start_pods};
-use crate::pods::{
+use crate::history::{self, HASH, Newest, hash_of};
+use crate::pod_control::{
     adopters, available_in, claim, inherited, is_controlled, is_ended, is_ready, picks, share,
 };
-use crate::revisions::{self, HASH, Newest, hash_of};
 
 const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
 const POD_INDEX: &str = "apps.kubernetes.io/pod-index";
@@ -136,7 +136,7 @@ impl Controller for StatefulSets {
             (plan, Some(Newest { name: update, hash: String::new() }))
         } else {
             let collisions = status.collision_count;
-            revisions::sync(plan, set, &spec.template, &seen.revisions, collisions, taken)
+            history::sync(plan, set, &spec.template, &seen.revisions, collisions, taken)
         };
         let Some(update) = newest else {
             let count = json!({"collisionCount": status.collision_count.unwrap_or(0) + 1});
@@ -147,7 +147,7 @@ impl Controller for StatefulSets {
         let before = current.and_then(|name| {
             let named = |r: &&Arc<ControllerRevision>| r.metadata.name.as_deref() == Some(&name);
             let revision = seen.revisions.iter().find(named)?;
-            Some((name.clone(), revisions::template(revision)?))
+            Some((name.clone(), history::template(revision)?))
         });
         let (current, template) =
             before.unwrap_or_else(|| (update.name.clone(), spec.template.clone()));
@@ -168,7 +168,7 @@ impl Controller for StatefulSets {
         let names = own.iter().map(|pod| hash_of(pod)).chain([current.as_str(), &update.name]);
         let prefix = format!("{}-", turn.name());
         let live = names.filter_map(|name| name.strip_prefix(&prefix)).collect();
-        let mut plan = revisions::prune(plan, &seen.revisions, &live, spec.revision_history_limit);
+        let mut plan = history::prune(plan, &seen.revisions, &live, spec.revision_history_limit);
         if set.metadata.deletion_timestamp.is_none() {
             plan = turn.act(plan);
         }
@@ -615,7 +615,7 @@ impl<'a> Turn<'a> {
 /// The name of the object that an action deletes.
 fn deleted(action: &Action) -> Option<String> {
     match &action.op {
-        client::act::Op::Delete { key, .. } => Some(key.name.clone()),
+        client::plan::Op::Delete { key, .. } => Some(key.name.clone()),
         _ => None,
     }
 }

@@ -1,6 +1,6 @@
 //! Plans converge: with nothing else changing, a key has the empty plan after three rounds, and nothing is undone on the way.
 
-use client::act::Op;
+use client::plan::Op;
 use controller_manager::CONTROLLERS;
 use serde_json::{Value, json};
 

@@ -6,7 +6,7 @@
 #![allow(clippy::unwrap_used)] // a test as a whole
 
 mod convergence;
-mod plumbing;
+mod infrastructure;
 mod property;
 mod workloads;
 mod world;

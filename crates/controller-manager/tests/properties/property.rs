@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use controller_manager::controllers::{balancer, ipam, serviceaccount, volumes};
+use controller_manager::controllers::volume::persistent_volume;
+use controller_manager::controllers::{node_ipam, service_lb, serviceaccount};
 use parking_lot::Mutex;
 use proptest::prelude::*;
 use serde_json::{Value, json};
@@ -73,10 +74,10 @@ impl Property {
         // Controllers have their settings once in a process.
         static TURN: Mutex<()> = Mutex::new(());
         let _turn = TURN.lock();
-        ipam::publish(ipam::parse("10.244.0.0/16").unwrap());
-        balancer::Pools::parse(&["192.0.2.8-192.0.2.9".into()]).unwrap().publish();
+        node_ipam::publish(node_ipam::parse("10.244.0.0/16").unwrap());
+        service_lb::Pools::parse(&["192.0.2.8-192.0.2.9".into()]).unwrap().publish();
         serviceaccount::publish("authority");
-        volumes::publish("/volumes");
+        persistent_volume::publish("/volumes");
         let acted = Mutex::new(BTreeSet::new());
         let config = ProptestConfig {
             failure_persistence: None,

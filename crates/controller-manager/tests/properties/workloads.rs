@@ -116,7 +116,7 @@ fn a_deployment_that_recreates_never_runs_two_revisions() {
 #[test]
 fn a_stateful_set_has_its_numbers_each_with_its_claim() {
     let claim =
-        json!({"metadata": {"name": "data"}, "spec": crate::plumbing::claim("1Gi")["spec"]});
+        json!({"metadata": {"name": "data"}, "spec": crate::infrastructure::claim("1Gi")["spec"]});
     for policy in ["OrderedReady", "Parallel"] {
         Property {
             of: &["statefulset"],

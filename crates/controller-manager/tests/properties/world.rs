@@ -6,16 +6,18 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use api::catalog::{Catalog, Resource};
-use api::object::Value as Tree;
-use api::{patch, rules, strategy};
-use client::act::Op;
+use api::{strategy, validation};
+use apimachinery::patch;
+use apimachinery::value::Value as Tree;
+use client::plan::Op;
 use client::{Cache, Client, Key, Patch, Plan};
 use controller_manager::CONTROLLERS;
-use controller_manager::controllers::nodes::Pulses;
+use controller_manager::controllers::node_lifecycle::Pulses;
 use daemon::Clock;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use wire::apiserver::{Object, WatchEvent, watch_event::Type};
+use wire::apiserver::watch_event::Type;
+use wire::apiserver::{Object, WatchEvent};
 
 use crate::property::{is_leaving, text};
 
@@ -43,7 +45,7 @@ fn row(resource: &str) -> &'static Resource {
 }
 
 fn tree(value: &Value) -> Tree {
-    api::codec::json::parse(value.to_string().as_bytes()).unwrap()
+    apimachinery::codec::json::parse(value.to_string().as_bytes()).unwrap()
 }
 
 impl World {
@@ -71,7 +73,7 @@ impl World {
     }
 
     pub(crate) fn now(&self) -> String {
-        api::time::format(self.clock.now()).to_string()
+        apimachinery::time::format(self.clock.now()).to_string()
     }
 
     /// Somebody makes an object or merges into it, status and all; `null` deletes it.
@@ -94,7 +96,11 @@ impl World {
         patch::merge::apply(&mut new, tree(change));
         api::defaults::finish(&mut new, row);
         if !old.is_null() && new["spec"] != old["spec"] {
-            api::meta::set(&mut new, "generation", api::meta::generation(&old) + 1);
+            apimachinery::meta::set(
+                &mut new,
+                "generation",
+                apimachinery::meta::generation(&old) + 1,
+            );
         }
         self.store(row, new);
     }
@@ -110,7 +116,7 @@ impl World {
             ("VolumeAttributesClass", "vac"),
         ] {
             if row.kind == kind && new["metadata"]["finalizers"].is_null() {
-                api::meta::set(
+                apimachinery::meta::set(
                     &mut new,
                     "finalizers",
                     tree(&json!([format!("kubernetes.io/{short}-protection")])),
@@ -135,8 +141,10 @@ impl World {
     }
 
     fn store(&mut self, row: &Resource, new: Tree) {
-        let (name, namespace) =
-            (api::meta::name(&new).to_owned(), api::meta::namespace(&new).to_owned());
+        let (name, namespace) = (
+            apimachinery::meta::name(&new).to_owned(),
+            apimachinery::meta::namespace(&new).to_owned(),
+        );
         let mut new: Value = serde_json::from_slice(&new.to_bytes()).unwrap();
         if new == *self.one(&row.plural, &name) {
             return;
@@ -209,9 +217,9 @@ impl World {
             Op::Create { kind, body, .. } => {
                 let row = row(&kind.resource);
                 let new = self.born(row, &body);
-                let errors = rules::validate_create(row, &new);
+                let errors = validation::validate_create(row, &new);
                 assert!(errors.is_empty(), "{body}: {errors:?}");
-                let is_free = self.one(&row.plural, api::meta::name(&new)).is_null();
+                let is_free = self.one(&row.plural, apimachinery::meta::name(&new)).is_null();
                 return is_free.then(|| self.store(row, new)).is_some();
             }
             Op::Status { kind, key, resource_version, mut patch, .. } => {
@@ -237,10 +245,10 @@ impl World {
         }
         let errors = if of_status {
             strategy::prepare_for_status_update(&mut new, &old, row);
-            rules::validate_status_update(row, &new, &old)
+            validation::validate_status_update(row, &new, &old)
         } else {
             strategy::prepare_for_update(&mut new, &old, row);
-            rules::validate_update(row, &new, &old)
+            validation::validate_update(row, &new, &old)
         };
         assert!(errors.is_empty(), "{kind} {patch:?}: {errors:?}");
         self.store(row, new);

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use api::quantity::Quantity;
+use apimachinery::quantity::Quantity;
 use k8s_openapi::api::core::v1::{
     ConfigMap, Container, EnvFromSource, EnvVarSource, Pod, ResourceFieldSelector, Secret, Service,
 };
@@ -15,7 +15,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
 
 use super::expansion::{self, Environment};
 use super::limits::{self, LimitError, PATH_BYTES_MAX, SetupError};
-use super::spec::NodeFacts;
+use super::runtime_config::NodeFacts;
 use super::{containers, env_file, ephemeral_containers, host_network, name, namespace, uid};
 
 /// What a pod's variables come from, as far as it is there.

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use api::quantity::Quantity;
+use apimachinery::quantity::Quantity;
 use k8s_openapi::api::core::v1::{Container, PodSpec, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
 
-use super::spec::NodeFacts;
+use super::runtime_config::NodeFacts;
 use super::{Role, containers};
 
 const CPU_PERIOD_US: i64 = 100_000;
@@ -214,7 +214,7 @@ fn spared(qos: Qos) -> &'static str {
 pub fn swap(spec: &PodSpec, container: &Container, node_memory: i64, node_swap: i64) -> i64 {
     let (requests, limits) = parts(container);
     let (request, limit) = (quantity(requests, "memory"), quantity(limits, "memory"));
-    let critical = spec.priority.is_some_and(|priority| priority >= super::evict::CRITICAL);
+    let critical = spec.priority.is_some_and(|priority| priority >= super::eviction::CRITICAL);
     let Some(request) =
         request.filter(|r| qos(spec) == Qos::Burstable && !critical && limit != Some(*r))
     else {
@@ -354,7 +354,7 @@ pub fn pod_limits(spec: &PodSpec) -> Limits {
 /// The cgroup of a pod below `root`.
 #[must_use]
 pub fn cgroup(root: &str, spec: &PodSpec, uid: &str) -> String {
-    let [guaranteed, burstable, best_effort] = crate::cgroup::of_pod(root, uid);
+    let [guaranteed, burstable, best_effort] = crate::host::cgroup::of_pod(root, uid);
     match qos(spec) {
         Qos::Guaranteed => guaranteed,
         Qos::Burstable => burstable,
@@ -400,7 +400,7 @@ mod tests {
         assert_eq!(swap(&one, &[], 0), 512 << 20);
         assert_eq!(swap(&one, &[("memory", "2Gi")], 0), 512 << 20);
         assert_eq!(swap(&one, &one, 0), 0);
-        assert_eq!(swap(&one, &[], super::super::evict::CRITICAL), 0);
+        assert_eq!(swap(&one, &[], crate::pod::eviction::CRITICAL), 0);
         assert_eq!(swap(&[], &[], 0), 0);
         assert_eq!(swap(&[("memory", "100Gi")], &[], 0), 4 << 30);
     }

@@ -2,21 +2,21 @@
 //!
 //! Pure: spec, runtime and the agent's memory in, the status out.
 
-mod change;
 mod conditions;
 mod containers;
+pub(crate) mod patch;
 
-pub use change::{change, resize_text, resized, strategic};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     ContainerState, ContainerStateTerminated, ContainerStatus, HostIP, Pod, PodIP, PodSpec,
     PodStatus,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+pub use patch::{change, resize_text, resized, strategic};
 
 use super::resources::{qos, total};
 use super::restart::{Anew, restarts};
-use super::spec::NodeFacts;
+use super::runtime_config::NodeFacts;
 use super::{
     Container, Local, Role, RuntimePod, State, containers, ephemeral_containers, host_network,
 };
@@ -262,10 +262,10 @@ mod tests {
     use k8s_openapi::api::core::v1::PodCondition;
     use serde_json::{Value, json};
 
-    use super::super::probe::Verdicts;
     use super::super::{Sandbox, Waiting};
     use super::conditions::RESIZE;
     use super::*;
+    use crate::pod::probe_results::Verdicts;
 
     fn at(second: i64) -> Timestamp {
         Timestamp::from_second(1_700_000_000 + second).unwrap()

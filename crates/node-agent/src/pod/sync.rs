@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod, PodSpec};
 use super::backoff::is_wait;
 use super::resources::limits;
 use super::restart::{Anew, finished, restarts};
-use super::spec::{fingerprint, grace_s};
+use super::runtime_config::{fingerprint, grace_s};
 use super::{
     Container, Local, Role, RuntimePod, Sandbox, State, containers, ephemeral_containers,
     host_network,
@@ -473,8 +473,8 @@ mod tests {
     use k8s_openapi::api::core::v1::Probe;
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 
-    use super::super::probe::Verdicts;
     use super::*;
+    use crate::pod::probe_results::Verdicts;
 
     fn at(second: i64) -> Timestamp {
         Timestamp::from_second(1_000_000 + second).unwrap()

@@ -3,13 +3,14 @@
 //! What was begun is written down beside the mount before a driver is asked, so that it is undone after any crash. Names of files
 //! and keys are the kubelet's: drivers rely on some of them.
 
+pub mod registry;
+
 use std::collections::{BTreeSet, HashMap};
 use std::fmt::Write as _;
-use std::fs;
-use std::io;
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{fs, io};
 
 use client::Client;
 use daemon::Backoff;
@@ -26,10 +27,10 @@ use wire::csi as pb;
 use wire::csi::node_service_capability::rpc::Type as Ability;
 use wire::csi::volume_capability::access_mode::Mode;
 
-use super::fill::fs_group;
-use super::{Volumes, claim, is_mounted};
-use crate::drivers::{Driver, timed};
+use super::projected::fs_group;
+use super::{Volumes, is_mounted, pvc};
 use crate::pod::{name, namespace, uid};
+use registry::{Driver, timed};
 
 const PLUGIN: &str = "volumes/kubernetes.io~csi";
 const RECORD: &str = "vol_data.json";
@@ -114,7 +115,7 @@ impl Source {
             stage_secret: csi.node_stage_secret_ref,
             publish_secret: csi.node_publish_secret_ref,
             expand_secret: csi.node_expand_secret_ref,
-            is_block: claim::is_block(volume),
+            is_block: pvc::is_block(volume),
         })
     }
 

@@ -3,8 +3,8 @@
 //!
 //! How far that is stands in the claim's status, which is our only memory of it, in the kubelet's words.
 
-use api::quantity::Quantity;
-use client::act::reference;
+use apimachinery::quantity::Quantity;
+use client::plan::reference;
 use client::{Client, Patch};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
@@ -14,7 +14,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
-use super::{Volumes, claim, csi};
+use super::{Volumes, csi, pvc};
 
 /// The conditions of a claim that are about its size.
 const CONDITIONS: [&str; 4] =
@@ -99,9 +99,9 @@ impl Volumes {
         volume: &Volume,
         known: i64,
     ) -> Result<Option<i64>, String> {
-        let name = claim::named(pod, volume).unwrap_or_default();
-        let (of_claim, found) = claim::bound(&self.client, pod, volume, &name).await?;
-        let Some(source) = csi::Source::behind(&found, claim::is_read_only(volume)) else {
+        let name = pvc::named(pod, volume).unwrap_or_default();
+        let (of_claim, found) = pvc::bound(&self.client, pod, volume, &name).await?;
+        let Some(source) = csi::Source::behind(&found, pvc::is_read_only(volume)) else {
             return Ok(None);
         };
         self.expand(pod, of_claim, &found, &source, known).await

@@ -17,8 +17,8 @@ use snap::snapshots_client::SnapshotsClient;
 use tonic::Code;
 use tonic::transport::Channel;
 
-use crate::images::{full_name, leased, namespaced};
-use crate::machine::{Machine, has_selinux};
+use crate::host::machine_info::{Machine, has_selinux};
+use crate::images::import::{full_name, leased, namespaced};
 
 const SNAPSHOTTER: &str = "overlayfs";
 /// What keeps a snapshot though no container has it.

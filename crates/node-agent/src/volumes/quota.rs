@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use super::atomic;
+use super::atomic_writer;
 use crate::pod::limits::LimitError;
 
 /// What a pod's volumes may take beyond the size of the ConfigMaps and Secrets that it references.
@@ -42,7 +42,7 @@ impl ProjectionQuota {
     /// Counts the files that a volume already has in `dir`. They stay if it cannot be updated.
     pub(super) fn count_existing(&mut self, volume: &str, dir: &Path) {
         // A volume that cannot be read cannot be updated either, so it does not grow.
-        let files = atomic::file_sizes(dir).unwrap_or_default();
+        let files = atomic_writer::file_sizes(dir).unwrap_or_default();
         self.record(volume, files.iter().map(|(path, size)| file_bytes(path, *size)).sum());
     }
 

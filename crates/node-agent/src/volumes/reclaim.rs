@@ -3,13 +3,13 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use client::queue::Queue;
+use client::workqueue::Queue;
 use client::{Cache, Client, Error, Key, Patch, Select};
 use daemon::Context;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use serde_json::json;
 
-use super::claim::PROVISIONER;
+use super::pvc::PROVISIONER;
 
 /// The finalizer that waits for us, and the label by which we find what is ours.
 const FINALIZER: &str = PROVISIONER;
@@ -90,7 +90,7 @@ async fn reclaim(client: &Client, volume: &PersistentVolume, ctx: &Context) -> R
 }
 
 fn remove(path: &Path) -> io::Result<()> {
-    crate::containerd::unmount_below(path).map_err(io::Error::other)?;
+    crate::runtime::containerd::process::unmount_below(path).map_err(io::Error::other)?;
     match std::fs::remove_dir_all(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),

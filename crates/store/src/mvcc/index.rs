@@ -9,7 +9,7 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 use wire::mvccpb::KeyValue;
 
-use super::span::Span;
+use super::key_range::Span;
 
 /// A value of so many bytes goes cold when memory has no room for it. Below, it costs about as much as what stays of it.
 pub const LARGE_BYTES: usize = 1 << 10;

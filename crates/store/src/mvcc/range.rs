@@ -8,7 +8,7 @@ use wire::mvccpb::KeyValue;
 use super::Archive;
 use super::error::Error;
 use super::index::{Index, Revision, Version};
-use super::span::Span;
+use super::key_range::Span;
 
 /// Which revisions a reader may see.
 #[derive(Debug, Clone, Copy)]

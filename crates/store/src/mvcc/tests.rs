@@ -218,7 +218,7 @@ fn a_key_may_be_written_once_per_txn_but_in_either_branch() {
     let t = |success, failure| RequestOp {
         request: Some(Request::RequestTxn(TxnRequest { success, failure, ..Default::default() })),
     };
-    let check = |success| check::txn(&TxnRequest { success, ..Default::default() });
+    let check = |success| validate::txn(&TxnRequest { success, ..Default::default() });
     assert_eq!(check(vec![p(0), p(0)]), Err(Error::DuplicateKey));
     assert_eq!(check(vec![p(1), d(0, 3)]), Err(Error::DuplicateKey));
     assert_eq!(check(vec![d(0, 3), d(0, 2)]), Ok(()));

@@ -15,8 +15,8 @@ use wire::mvccpb::{Event, KeyValue};
 
 use super::error::Error;
 use super::index::{Revision, Version};
+use super::key_range::Span;
 use super::range::{self, View};
-use super::span::Span;
 use super::{Archive, Mvcc};
 
 /// A transaction under way: what it changed so far, all at one revision.

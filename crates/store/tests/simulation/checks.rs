@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use testkit::history;
+use testkit::linearizability;
 use wire::mvccpb::KeyValue;
 use wire::mvccpb::event::EventType;
 
@@ -21,11 +21,11 @@ pub fn violations(world: &World) -> Vec<String> {
         return found; // it did not reach its end
     }
     for (key, operations) in &world.memory.operations {
-        if let Err(violation) = history::linearizable(operations) {
+        if let Err(violation) = linearizability::linearizable(operations) {
             found.push(format!("key {key}: {violation}"));
         }
     }
-    if let Err(violation) = history::in_time_order(&world.memory.stamps) {
+    if let Err(violation) = linearizability::in_time_order(&world.memory.stamps) {
         found.push(violation.to_string());
     }
     found.extend(ranges(world));
@@ -78,7 +78,7 @@ fn watches(world: &World) -> Vec<String> {
             .flat_map(|change| change.events.iter().cloned())
             .map(|event| wire::mvccpb::Event { prev_kv: None, ..event })
             .collect();
-        if let Err(violation) = history::heard_all(&happened, &listener.heard) {
+        if let Err(violation) = linearizability::heard_all(&happened, &listener.heard) {
             found.push(format!("watcher {watcher}: {violation}"));
         }
     }

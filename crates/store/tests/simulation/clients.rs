@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use store::mvcc::{Op, Reply};
-use testkit::history::{Answer, Call, Operation, Stamp};
+use testkit::linearizability::{Answer, Call, Operation, Stamp};
 use testkit::sim::Rng;
 use wire::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use wire::etcdserverpb::request_op::Request as Part;

@@ -10,15 +10,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use daemon::Disk as _;
-use store::applied::{Applied, Round};
+use store::apply::{Applied, Round};
 use store::lessor::Lessor;
-use store::log::{self, Sizes};
-use store::members::{Change, Members};
+use store::membership::{Change, Members};
 use store::mvcc::{Changes, Error, Op, Reply, Revision};
-use store::node::{Node, Outgoing, Start};
-use store::recovery::{Recovery, recover};
-use store::replica::{Committed, Input, Refusal, Replica, Said, Work};
-use store::snapshot::{self, Mark};
+use store::raft::node::{Node, Outgoing, Start};
+use store::raft::replica::{Committed, Input, Refusal, Replica, Said, Work};
+use store::server::recovery::{Recovery, recover};
+use store::storage::snapshot::{self, Mark};
+use store::storage::wal::{self, Sizes};
 use store::watch::{Hub, Watch};
 use testkit::sim::{Cut, Rng, SimDisk};
 use wire::etcdserverpb::{LeaseRevokeRequest, Member as Known, RangeRequest, RangeResponse};
@@ -440,7 +440,7 @@ impl Member {
             let mut applied = self.before.as_ref().unwrap_or(&self.applied).clone();
             applied.mark = mark;
             match snapshot::save(&self.disk, dir, &applied, &()) {
-                Err(error) if log::is_full(&error) => return Ok(()),
+                Err(error) if wal::is_full(&error) => return Ok(()),
                 saved => saved?,
             };
             self.saved = mark;

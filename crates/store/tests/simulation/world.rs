@@ -9,10 +9,10 @@ use bytes::Bytes;
 use daemon::Disk as _;
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
-use store::members::{Change, What};
+use store::membership::{Change, What};
 use store::mvcc::{Changes, Op};
-use store::replica::{Committed, Input, Said};
-use store::snapshot::Mark;
+use store::raft::replica::{Committed, Input, Said};
+use store::storage::snapshot::Mark;
 use store::watch::Watch;
 use testkit::sim::network::Weather;
 use testkit::sim::{Agenda, Network, Rng, SimDisk};
@@ -20,8 +20,8 @@ use wire::etcdserverpb::WatchCreateRequest;
 use wire::mvccpb::Event as Happening;
 
 use super::clients::{Memory, Pending, RATE_PERCENT_MAX};
-use super::counts::Counts;
 use super::member::{Bug, Effects, Heard, Member, News, Parcel, Request, cut, found, known};
+use crate::coverage::Counts;
 
 const TICK: Duration = Duration::from_millis(100);
 const CLIENTS: usize = 4;

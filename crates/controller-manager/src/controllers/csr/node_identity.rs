@@ -2,7 +2,7 @@
 
 use auth::previous_certificate::{self, PreviousCertificate, ProofError};
 use auth::serving_names::{CONFIG_MAP_NAME, CONFIG_MAP_NAMESPACE};
-use client::transport::Scope;
+use client::client::Scope;
 use client::{Cache, Client, Error};
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use k8s_openapi::api::core::v1::{ConfigMap, Endpoints, Node, Service};
@@ -10,8 +10,8 @@ use k8s_openapi::api::networking::v1::ServiceCIDR;
 
 use super::serving_policy::ClusterHosts;
 use super::{AUTHORITY, Verdict};
-use crate::controllers::balancer::Pools;
-use crate::controllers::ipam;
+use crate::controllers::node_ipam;
+use crate::controllers::service_lb::Pools;
 
 /// Decides a request for the client certificate of `node` by another user, usually a join token.
 pub(super) async fn decide_join(
@@ -19,7 +19,7 @@ pub(super) async fn decide_join(
     request: &CertificateSigningRequest,
     node: &str,
 ) -> Result<Verdict, Error> {
-    if !api::name::dns_subdomain(node).is_empty() {
+    if !apimachinery::names::dns_subdomain(node).is_empty() {
         return Ok(Verdict::Deny(format!(
             "{node:?} is not a valid node name. Choose a lowercase DNS name with --node-name"
         )));
@@ -70,7 +70,7 @@ async fn cluster_hosts(client: &Client, cache: &Cache) -> Result<ClusterHosts, E
         namespaces: cache.keys("Namespace").iter().map(|key| key.name.to_string()).collect(),
         api_servers: api_server_hosts(client).await?,
         service_cidrs: service_cidrs.flatten().collect(),
-        pod_cidrs: ipam::cluster_cidrs(),
+        pod_cidrs: node_ipam::cluster_cidrs(),
         load_balancer_pools: Pools::configured(),
     })
 }

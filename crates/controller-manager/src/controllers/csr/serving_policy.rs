@@ -6,12 +6,12 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-use auth::cluster::API_HOSTS;
+use auth::cert_dir::API_HOSTS;
 use auth::serving_names::{CONFIG_MAP_NAME, CONFIG_MAP_NAMESPACE};
 use k8s_openapi::api::core::v1::{Node, Service};
 
 use super::Verdict;
-use crate::controllers::balancer::Pools;
+use crate::controllers::service_lb::Pools;
 
 /// The well-known NAT64 prefix 64:ff9b::/96 (RFC 6052), as 16-bit segments.
 const NAT64_PREFIX: [u16; 6] = [0x64, 0xff9b, 0, 0, 0, 0];
@@ -148,7 +148,7 @@ impl ClusterHosts {
     }
 
     fn name_violation(&self, name: &str) -> Option<Violation> {
-        if !api::name::dns_subdomain(name).is_empty() {
+        if !apimachinery::names::dns_subdomain(name).is_empty() {
             return Some(Violation::InvalidName);
         }
 

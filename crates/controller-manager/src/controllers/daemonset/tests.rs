@@ -1,7 +1,7 @@
 //! A DaemonSet step by step, against nodes on which pods come up at once or not at all.
 
 use super::*;
-use client::act::Op;
+use client::plan::Op;
 
 struct Cluster {
     set: DaemonSet,
@@ -83,7 +83,7 @@ impl Cluster {
             }
         }
         let newest = self.revisions.iter().max_by_key(|r| r.revision).unwrap();
-        let new = self.pods.iter().filter(|p| hash_of(p) == revisions::hash(newest)).count();
+        let new = self.pods.iter().filter(|p| hash_of(p) == history::hash(newest)).count();
         (new, self.pods.len() - new)
     }
 

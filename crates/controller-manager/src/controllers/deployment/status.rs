@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use client::act::Op;
+use client::plan::Op;
 use client::{Action, Error, Plan};
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentCondition, ReplicaSet};

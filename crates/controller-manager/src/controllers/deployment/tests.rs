@@ -23,12 +23,12 @@ fn deployment(replicas: i32, image: &str) -> Deployment {
 fn carry_out(plan: &Plan, sets: &mut Vec<Arc<ReplicaSet>>) {
     for action in &plan.actions {
         match &action.op {
-            client::act::Op::Create { body, .. } => {
+            client::plan::Op::Create { body, .. } => {
                 let mut set: ReplicaSet = serde_json::from_value(body.as_ref().clone()).unwrap();
                 set.metadata.uid = set.metadata.name.clone();
                 sets.push(Arc::new(set));
             }
-            client::act::Op::Patch { kind, key, patch: client::Patch::Merge(change), .. }
+            client::plan::Op::Patch { kind, key, patch: client::Patch::Merge(change), .. }
                 if kind.resource == "replicasets" =>
             {
                 for set in sets.iter_mut().filter(|s| s.metadata.name.as_deref() == Some(&key.name))
@@ -123,7 +123,7 @@ fn an_annotation_asks_for_an_earlier_version() {
             collision: false,
         };
         let plan = Deployments::reconcile(&seen, Timestamp::UNIX_EPOCH);
-        let client::act::Op::Patch { patch: client::Patch::Strategic(change), .. } =
+        let client::plan::Op::Patch { patch: client::Patch::Strategic(change), .. } =
             &plan.actions[0].op
         else {
             panic!("{:?}", plan.actions)
@@ -215,7 +215,7 @@ fn conditions(deployment: &mut Deployment, sets: &[Arc<ReplicaSet>], now: i64) -
     };
     let plan = Deployments::reconcile(&seen, Timestamp::from_second(now).unwrap());
     for action in plan.actions {
-        if let client::act::Op::Status { patch, .. } = action.op {
+        if let client::plan::Op::Status { patch, .. } = action.op {
             deployment.status = serde_json::from_value(patch["status"].clone()).unwrap();
         }
     }

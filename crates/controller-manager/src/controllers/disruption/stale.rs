@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::json;
 
-use crate::pods::{condition, is_ended};
+use crate::pod_control::{condition, is_ended};
 
 /// Whoever says so deletes the pod at once; after this they have failed.
 const STALE: Duration = Duration::from_secs(120);

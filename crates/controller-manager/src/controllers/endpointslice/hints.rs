@@ -6,14 +6,14 @@
 
 use std::collections::BTreeMap;
 
-use api::quantity::Quantity;
-use client::cache::Changed;
+use apimachinery::quantity::Quantity;
+use client::informer::Changed;
 use client::{Cache, Key};
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointHints, ForNode, ForZone};
 
 use super::ZONE;
-use crate::controllers::nodes::ready_status;
+use crate::controllers::node_lifecycle::ready_status;
 
 const MODES: [&str; 2] =
     ["service.kubernetes.io/topology-mode", "service.kubernetes.io/topology-aware-hints"];

@@ -39,7 +39,7 @@ fn plan(seen: &Seen) -> Plan {
 /// The slices that a plan creates, with names of their own.
 fn created(plan: &Plan) -> Vec<EndpointSlice> {
     let bodies = plan.actions.iter().filter_map(|action| match &action.op {
-        client::act::Op::Create { body, .. } => Some(body.as_ref().clone()),
+        client::plan::Op::Create { body, .. } => Some(body.as_ref().clone()),
         _ => None,
     });
     let named = bodies.enumerate().map(|(nth, body)| {

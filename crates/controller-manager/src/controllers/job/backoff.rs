@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::Pod;
 use serde_json::json;
 
 use super::{Turn, indexes, tracked};
-use crate::pods::phase;
+use crate::pod_control::phase;
 
 /// The annotation that holds [`Failures`] as JSON.
 const RECORD: &str = "ironclad.io/recent-failures";
@@ -82,8 +82,8 @@ impl Turn<'_> {
         let (meta, seconds) = (&pod.metadata, jiff::SignedDuration::from_secs);
         let grace = seconds(meta.deletion_grace_period_seconds.unwrap_or(0));
         let last = last.or_else(|| meta.deletion_timestamp.as_ref()?.0.checked_sub(grace).ok());
-        let ready =
-            crate::pods::condition(pod, "Ready").and_then(|c| c.last_transition_time.as_ref());
+        let ready = crate::pod_control::condition(pod, "Ready")
+            .and_then(|c| c.last_transition_time.as_ref());
         let last = last.or_else(|| ready.map(|t| t.0));
         last.map_or(self.now, |t| t.min(self.now)).as_second()
     }

@@ -65,7 +65,7 @@ fn by_exit_code(rule: &PodFailurePolicyRule, pod: &Pod) -> Option<String> {
 fn by_condition(rule: &PodFailurePolicyRule, pod: &Pod) -> Option<String> {
     let patterns = rule.on_pod_conditions.as_ref()?;
     patterns.iter().find_map(|pattern| {
-        let condition = crate::pods::condition(pod, &pattern.type_)?;
+        let condition = crate::pod_control::condition(pod, &pattern.type_)?;
         let wanted = pattern.status.as_deref().unwrap_or("True");
         (condition.status == wanted)
             .then(|| format!("Pod {} has condition {}", key(pod), pattern.type_))

@@ -1,7 +1,7 @@
 //! A Job step by step, against pods that run and end as the test says.
 
 use super::*;
-use client::act::Op;
+use client::plan::Op;
 use proptest::prelude::*;
 
 struct Cluster {

@@ -1,7 +1,7 @@
 //! A StatefulSet step by step, against pods that come up at once or not at all.
 
 use super::*;
-use client::act::Op;
+use client::plan::Op;
 use k8s_openapi::Metadata as _;
 
 struct Cluster {

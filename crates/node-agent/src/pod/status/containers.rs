@@ -9,7 +9,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::{Look, restarts};
 use crate::pod::resources::limits;
-use crate::pod::spec::{NodeFacts, recursive, stop_signal};
+use crate::pod::runtime_config::{NodeFacts, recursive, stop_signal};
 use crate::pod::sync::Why;
 use crate::pod::{Container, Role, State, name, namespace, uid};
 

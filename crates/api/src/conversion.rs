@@ -1,0 +1,4 @@
+//! Conversion between API versions of a built-in kind.
+
+pub(crate) mod autoscaling;
+pub(crate) mod events;

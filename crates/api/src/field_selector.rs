@@ -1,0 +1,191 @@
+//! Field selectors, such as `spec.nodeName=node-1,status.phase!=Failed`.
+//!
+//! Each resource declares which fields can be selected. Upstream: `k8s.io/apimachinery/pkg/fields`.
+
+use crate::catalog::Resource;
+use apimachinery::error::{ApiError, Result};
+use apimachinery::selector::SELECTOR_BYTES_MAX;
+use apimachinery::value::Value;
+
+/// One requirement on a field.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FieldRequirement {
+    /// Field label, as `spec.nodeName`.
+    pub field: String,
+    /// Wanted value.
+    pub value: String,
+    /// `=` rather than `!=`.
+    pub equals: bool,
+}
+
+/// A field selector: all requirements must hold.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FieldSelector {
+    /// Requirements in the order written.
+    pub requirements: Vec<FieldRequirement>,
+}
+
+impl FieldSelector {
+    /// Reads `a=b,c!=d`; `\` escapes `,`, `=` and itself.
+    pub fn parse(text: &str) -> Result<Self> {
+        if text.len() > SELECTOR_BYTES_MAX {
+            return Err(ApiError::bad_request("field selector is too long"));
+        }
+        let mut requirements = Vec::new();
+        for term in split_terms(text) {
+            if term.is_empty() {
+                continue;
+            }
+            let bad = || {
+                ApiError::BadRequest(format!(
+                    "invalid selector: '{text}'; can't understand '{term}'"
+                ))
+            };
+            let (field, op, value) = split_operator(term).ok_or_else(bad)?;
+            requirements.push(FieldRequirement {
+                field: field.to_owned(),
+                value: unescape(value).ok_or_else(bad)?,
+                equals: op != "!=",
+            });
+        }
+        Ok(Self { requirements })
+    }
+
+    /// Refuses fields that `resource` doesn't offer.
+    pub fn check(&self, resource: &Resource) -> Result<()> {
+        for r in &self.requirements {
+            if resource.selectable.iter().any(|f| f.label == r.field) {
+                continue;
+            }
+            // Kinds that offer more than their name have their own, shorter message.
+            let own = resource.custom || resource.has_own_field_labels();
+            return Err(ApiError::BadRequest(if own {
+                format!("field label not supported: {}", r.field)
+            } else {
+                format!(
+                    "{:?} is not a known field selector: only \"metadata.name\", \
+                     \"metadata.namespace\"",
+                    r.field
+                )
+            }));
+        }
+        Ok(())
+    }
+
+    /// Whether the object's fields fulfil all requirements.
+    pub fn matches(&self, resource: &Resource, object: &Value) -> bool {
+        self.requirements
+            .iter()
+            .all(|r| (field_text(resource, object, &r.field) == r.value) == r.equals)
+    }
+
+    /// The value a field must have, if the selector pins it (for reads by name).
+    pub fn pinned(&self, field: &str) -> Option<&str> {
+        self.requirements.iter().find(|r| r.equals && r.field == field).map(|r| r.value.as_str())
+    }
+
+    /// Whether it has no requirements.
+    pub fn is_empty(&self) -> bool {
+        self.requirements.is_empty()
+    }
+}
+
+fn split_terms(text: &str) -> Vec<&str> {
+    let mut out = Vec::new();
+    let (mut start, mut escaped) = (0, false);
+    for (i, c) in text.char_indices() {
+        match c {
+            _ if escaped => escaped = false,
+            '\\' => escaped = true,
+            ',' => {
+                out.push(&text[start..i]);
+                start = i + 1;
+            }
+            _ => {}
+        }
+    }
+    out.push(&text[start..]);
+    out
+}
+
+fn split_operator(term: &str) -> Option<(&str, &str, &str)> {
+    let i = term.find(['=', '!'])?;
+    let op = ["==", "!=", "="].into_iter().find(|op| term[i..].starts_with(op))?;
+    Some((&term[..i], op, &term[i + op.len()..]))
+}
+
+fn unescape(text: &str) -> Option<String> {
+    let mut out = String::with_capacity(text.len());
+    let mut chars = text.chars();
+    while let Some(c) = chars.next() {
+        match c {
+            '\\' => match chars.next()? {
+                c @ ('\\' | ',' | '=') => out.push(c),
+                _ => return None,
+            },
+            ',' | '=' => return None,
+            c => out.push(c),
+        }
+    }
+    Some(out)
+}
+
+/// The text of a selectable field in an object.
+pub fn field_text(resource: &Resource, object: &Value, label: &str) -> String {
+    let Some(field) = resource.selectable.iter().find(|f| f.label == label) else {
+        return String::new();
+    };
+    for path in &field.paths {
+        let found = path.iter().try_fold(object, |v, key| v.get(key));
+        match found {
+            Some(Value::Str(s)) if !s.is_empty() => return s.to_string(),
+            Some(v @ (Value::Bool(_) | Value::Int(_))) => return v.to_string(),
+            Some(Value::Array(ips)) => {
+                let first = ips.first().map(|ip| ip["ip"].text().to_owned());
+                return first.unwrap_or_default();
+            }
+            _ => {}
+        }
+    }
+    // What is absent reads as the zero value of its type.
+    match field.paths.first().and_then(|p| shape_at(resource, p)) {
+        Some("bool") => "false".to_owned(),
+        Some("int") => "0".to_owned(),
+        _ => String::new(),
+    }
+}
+
+fn shape_at(resource: &Resource, path: &[apimachinery::schema::Str]) -> Option<&'static str> {
+    use apimachinery::schema::Shape;
+    let mut ty = &*resource.schema;
+    for (i, name) in path.iter().enumerate() {
+        let f = ty.field(name)?;
+        match &f.shape {
+            Shape::Object(inner) => ty = inner,
+            Shape::Bool if i + 1 == path.len() => return Some("bool"),
+            Shape::Int32 | Shape::Int64 if i + 1 == path.len() => return Some("int"),
+            _ => return None,
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn field_selectors_parse() {
+        let s = FieldSelector::parse("a=b\\,c,d!=e").unwrap();
+        assert_eq!(s.pinned("a"), Some("b,c"));
+        assert!(!s.requirements[1].equals);
+        assert!(FieldSelector::parse("abc").is_err());
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn parser_never_panics(text in "[a-c=!(),<> \\\\inot]{0,24}") {
+            let _ = FieldSelector::parse(&text);
+        }
+    }
+}

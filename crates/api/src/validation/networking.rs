@@ -1,0 +1,3 @@
+//! Validation of the `networking.k8s.io` group.
+
+pub mod ingress;

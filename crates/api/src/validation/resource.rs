@@ -1,0 +1,4 @@
+//! Validation of the Dynamic Resource Allocation (DRA) kinds.
+
+pub mod claim;
+pub mod slice;

@@ -1,0 +1,28 @@
+//! The building blocks of the Kubernetes API that do not depend on any resource kind.
+//!
+//! - [`value`] is the tree that represents any object, [`meta`] reads its metadata, and [`schema`]
+//!   describes its fields.
+//! - [`codec`] reads and writes JSON, YAML and protobuf.
+//! - [`patch`] implements JSON patch, merge patch and strategic merge patch.
+//! - [`selector`], [`quantity`], [`intstr`], [`time`], [`names`] and [`jsonpath`] parse the small
+//!   formats that appear in objects.
+//! - [`error`] has the API's `Status` errors and field errors.
+//!
+//! This crate has no clock, no randomness and no I/O. Upstream: `k8s.io/apimachinery`.
+
+pub mod codec;
+pub mod error;
+pub mod intstr;
+pub mod jsonpath;
+pub mod meta;
+pub mod names;
+pub mod node_features;
+pub mod patch;
+pub mod quantity;
+pub mod schema;
+pub mod selector;
+pub mod time;
+pub mod value;
+
+pub use error::{ApiError, FieldErrors};
+pub use value::{Map, Value};

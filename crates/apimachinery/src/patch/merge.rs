@@ -1,0 +1,53 @@
+//! JSON merge patch (RFC 7386).
+
+use std::convert::Infallible;
+
+use crate::value::Value;
+
+/// Merges `patch` into `target`: `null` removes, objects merge, all else replaces. Unlike the RFC and like Kubernetes, objects
+/// in lists lose their members that are `null`, too.
+pub fn apply(target: &mut Value, patch: Value) {
+    let Value::Object(patch) = patch else {
+        *target = patch;
+        for item in target.items_mut() {
+            let given = std::mem::take(item);
+            apply(item, given);
+        }
+        return;
+    };
+    let Ok(()) = target.make_object().merge(patch.into_iter(), |_, old, value| {
+        let mut new = old.unwrap_or_default();
+        let kept = !value.is_null();
+        if kept {
+            apply(&mut new, value);
+        }
+        Ok::<_, Infallible>(kept.then_some(new))
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::json;
+
+    #[test]
+    fn merges_as_the_rfc_says() {
+        for (target, patch, want) in [
+            (json!({"a": "b"}), json!({"a": "c"}), json!({"a": "c"})),
+            (json!({"a": "b", "b": "c"}), json!({"a": null}), json!({"b": "c"})),
+            (json!({"a": ["b"]}), json!({"a": "c"}), json!({"a": "c"})),
+            (
+                json!({"a": {"b": "c"}}),
+                json!({"a": {"b": "d", "c": null}}),
+                json!({"a": {"b": "d"}}),
+            ),
+            (json!({}), json!({"a": {"bb": {"ccc": null}}}), json!({"a": {"bb": {}}})),
+            (json!(["a"]), json!(["c"]), json!(["c"])),
+            (json!([]), json!([null, {"a": [{"b": null}]}]), json!([null, {"a": [{}]}])),
+        ] {
+            let mut got = target;
+            apply(&mut got, patch);
+            assert_eq!(got, want);
+        }
+    }
+}

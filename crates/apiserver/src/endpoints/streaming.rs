@@ -1,0 +1,166 @@
+//! Requests that go on to a node's agent or a pod: log, exec, attach, port-forward, proxy.
+
+pub(crate) mod portforward;
+pub(crate) mod proxy;
+pub(crate) mod remotecommand;
+pub(crate) mod spdy;
+pub(crate) mod upgrade;
+
+use std::sync::Arc;
+
+use apimachinery::error::{ApiError, FieldErrors};
+use apimachinery::value::Value;
+use futures::StreamExt as _;
+use http::request::Parts;
+use http::{HeaderValue, header};
+use http_body::Frame;
+use http_body_util::StreamBody;
+use wire::apiserver::LogsRequest;
+
+use super::request_info::ResourcePath;
+use super::rest::query::Query;
+use tonic::body::Body as HttpBody;
+
+use super::rest::{HttpResponse, verb_of};
+use crate::authorization::rbac::Attributes;
+use crate::egress::node_client::agent_error;
+use crate::registry::Api;
+use crate::request::Request;
+
+/// Whether a request is answered by a node or a pod.
+pub(crate) fn is_stream(request: &Request) -> bool {
+    request.resource.group.is_empty()
+        && match request.resource.plural.as_ref() {
+            "pods" => matches!(
+                request.subresource.as_str(),
+                "log" | "exec" | "attach" | "portforward" | "proxy"
+            ),
+            "services" | "nodes" => request.subresource == "proxy",
+            _ => false,
+        }
+}
+
+/// Authorizes and answers it.
+pub(crate) async fn answer(
+    api: Arc<Api>,
+    ctx: &daemon::Context,
+    parts: &mut Parts,
+    body: HttpBody,
+    request: Request,
+    path: &ResourcePath,
+    query: &Query,
+) -> Result<HttpResponse, ApiError> {
+    let verb = match (request.subresource.as_str(), &parts.method) {
+        ("log", _) | (_, &http::Method::GET | &http::Method::HEAD | &http::Method::OPTIONS) => {
+            "get"
+        }
+        ("proxy", method) => verb_of(method, path, query).ok_or(ApiError::MethodNotAllowed)?,
+        _ => "create",
+    };
+    let ask = Attributes { verb, ..request.attributes() };
+    api.authorizer.check(&request.user, &ask)?;
+    if !matches!(request.subresource.as_str(), "log" | "proxy") {
+        // A WebSocket begins with GET, but who may only read gets no shell (KEP-4006).
+        api.authorizer.check(&request.user, &Attributes { verb: "create", ..ask })?;
+    }
+    if request.subresource != "log" {
+        let mut wanted = connection(&request, path, query);
+        crate::admission::sent(&api, &request, &request.resource, &mut wanted, None).await?;
+    }
+    match request.subresource.as_str() {
+        "log" => log(&api, ctx, parts, &request, query).await,
+        "portforward" => portforward::answer(&api, ctx, parts, &request, query).await,
+        "proxy" => proxy::answer(&api, ctx, parts, body, &request).await,
+        _ => remotecommand::answer(&api, ctx, parts, &request, query).await,
+    }
+}
+
+/// What a client wants who connects, as admission is told.
+fn connection(request: &Request, path: &ResourcePath, query: &Query) -> Value {
+    let (of, what) = match (request.resource.kind.as_ref(), request.subresource.as_str()) {
+        (of, "proxy") => (of, "Proxy"),
+        (of, "exec") => (of, "Exec"),
+        (of, "attach") => (of, "Attach"),
+        (of, _) => (of, "PortForward"),
+    };
+    let mut wanted =
+        apimachinery::json!({"apiVersion": "v1", "kind": format!("{of}{what}Options")});
+    for flag in ["stdin", "stdout", "stderr", "tty"].into_iter().filter(|flag| query.flag(flag)) {
+        wanted.set(flag, true);
+    }
+    let texts = |key: &str| -> Vec<Value> { query.all(key).into_iter().map(Value::from).collect() };
+    let container = query.get("container").map(Value::from);
+    let rest = Some(path.rest.as_str()).filter(|rest| !rest.is_empty()).map(Value::from);
+    let command = Some(texts("command")).filter(|list| !list.is_empty()).map(Value::Array);
+    for (key, value) in [("container", container), ("path", rest), ("command", command)] {
+        value.into_iter().for_each(|value| wanted.set(key, value));
+    }
+    wanted
+}
+
+async fn log(
+    api: &Api,
+    ctx: &daemon::Context,
+    parts: &mut Parts,
+    request: &Request,
+    query: &Query,
+) -> Result<HttpResponse, ApiError> {
+    check_log(request, query)?;
+    let place = api.whereabouts(request, Some(&query.text("container"))).await?;
+    if place.node.is_empty() {
+        let mut response = http::Response::new(HttpBody::empty());
+        *response.status_mut() = http::StatusCode::NO_CONTENT;
+        return Ok(response);
+    }
+    let ask = LogsRequest {
+        namespace: request.namespace.clone(),
+        pod: request.name.clone(),
+        uid: place.uid,
+        container: place.container,
+        follow: query.flag("follow"),
+        previous: query.flag("previous"),
+        timestamps: query.flag("timestamps"),
+        since_seconds: query.int("sinceSeconds")?,
+        since_time: query.text("sinceTime"),
+        tail_lines: query.int("tailLines")?,
+        limit_bytes: query.int("limitBytes")?,
+    };
+    let mut agent = api.nodes.session(&place.node)?;
+    let chunks = agent.logs(ask).await.map_err(|status| agent_error(&status))?.into_inner();
+    if upgrade::is_websocket(parts) {
+        let chunks = tokio_stream::StreamExt::map_while(chunks, Result::ok);
+        return upgrade::tell(ctx, parts, |protocol| {
+            chunks.map(|chunk| upgrade::message(protocol, None, &chunk.data))
+        });
+    }
+    let frames = chunks.map(|chunk| chunk.map(|chunk| Frame::data(chunk.data)));
+    let mut response = http::Response::new(HttpBody::new(StreamBody::new(frames)));
+    let text = HeaderValue::from_static("text/plain");
+    response.headers_mut().insert(header::CONTENT_TYPE, text);
+    Ok(response)
+}
+
+/// The part of a log that is asked for.
+fn check_log(request: &Request, query: &Query) -> Result<(), ApiError> {
+    let mut errors = FieldErrors::new();
+    if let Some(lines) = query.int("tailLines")?.filter(|lines| *lines < 0) {
+        errors.invalid("tailLines", lines, "must be greater than or equal to 0");
+    }
+    if let Some(bytes) = query.int("limitBytes")?.filter(|bytes| *bytes < 1) {
+        errors.invalid("limitBytes", bytes, "must be greater than 0");
+    }
+    match (query.int("sinceSeconds")?, query.get("sinceTime").filter(|t| !t.is_empty())) {
+        (Some(_), Some(_)) => {
+            errors.forbidden("[]", "at most one of `sinceTime` or `sinceSeconds` may be specified")
+        }
+        (Some(s), None) if s < 1 => errors.invalid("sinceSeconds", s, "must be greater than 0"),
+        _ => {}
+    }
+    if query.get("stream").is_some_and(|stream| !stream.is_empty()) {
+        errors.forbidden("stream", "may not be specified");
+    }
+    if errors.is_empty() {
+        return Ok(());
+    }
+    Err(ApiError::invalid("", "PodLogOptions", &request.name, errors))
+}

@@ -1,0 +1,344 @@
+//! From HTTP to a stream of bytes or messages: WebSocket, and SPDY/3.1 for clients older than it.
+
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use apimachinery::error::ApiError;
+use base64::Engine as _;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use bytes::{Buf as _, Bytes};
+use futures::stream::{SplitSink, SplitStream};
+use futures::{Sink as _, Stream, StreamExt as _, TryStreamExt as _};
+use http::request::Parts;
+use http::{HeaderValue, StatusCode, header};
+use hyper::upgrade::OnUpgrade;
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
+use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
+use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
+use tokio_tungstenite::tungstenite::{Error, Message};
+
+use crate::endpoints::rest::{HttpResponse, full};
+
+/// Clients send some 32 KiB at a time.
+const MESSAGE_BYTES_MAX: usize = 4 << 20;
+const STREAM_PROTOCOL: &str = "x-stream-protocol-version";
+const TOKEN_PROTOCOL: &str = "base64url.bearer.authorization.k8s.io.";
+/// How logs and watches come over a WebSocket.
+const ONE_WAY_PROTOCOLS: [&str; 3] = ["binary.k8s.io", "base64.binary.k8s.io", ""];
+
+/// How long a client may take to read the rest of a finished session's output. This is the default
+/// of the kubelet's `streamingConnectionIdleTimeout`.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(4 * 60 * 60);
+/// How long a session may continue after shutdown has begun, to tell its client why it ends.
+const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(3);
+
+pub(crate) type Io = TokioIo<hyper::upgrade::Upgraded>;
+pub(crate) type Socket = WebSocketStream<Io>;
+
+/// How a client wants to go on, and by which protocol.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Door {
+    WebSocket { key: String, protocol: &'static str },
+    Spdy { protocol: &'static str },
+}
+
+/// Whether a client asks for a WebSocket.
+pub(crate) fn is_websocket(parts: &Parts) -> bool {
+    let wish = parts.headers.get(header::UPGRADE).and_then(|wish| wish.to_str().ok());
+    wish.is_some_and(|wish| wish.eq_ignore_ascii_case("websocket"))
+}
+
+/// Browsers can give a WebSocket no header but its protocols, so one of these may be a token. It is put where others have it, and
+/// is passed on as little as that.
+pub(crate) fn move_token(parts: &mut Parts) {
+    let offered = parts.headers.get_all(header::SEC_WEBSOCKET_PROTOCOL).iter();
+    let offered = offered.filter_map(|line| line.to_str().ok()).flat_map(|line| line.split(','));
+    let (tokens, others): (Vec<_>, Vec<_>) =
+        offered.map(str::trim).partition(|protocol| protocol.starts_with(TOKEN_PROTOCOL));
+    let Some(token) = tokens.first() else { return };
+    // What is no token is refused as a wrong one is.
+    let token = URL_SAFE_NO_PAD.decode(&token[TOKEN_PROTOCOL.len()..]).unwrap_or_default();
+    let bearer = HeaderValue::from_bytes(&[b"Bearer ", &token[..]].concat());
+    if let (Ok(bearer), Ok(others)) = (bearer, HeaderValue::from_str(&others.join(", "))) {
+        parts.headers.insert(header::SEC_WEBSOCKET_PROTOCOL, others);
+        parts.headers.entry(header::AUTHORIZATION).or_insert(bearer);
+    }
+}
+
+/// Reads the wish from a request's headers. The protocols are in the order of our preference; the empty one is for clients
+/// that name none.
+pub(crate) fn door(
+    parts: &Parts,
+    websocket: &[&'static str],
+    spdy: &[&'static str],
+) -> Result<Door, ApiError> {
+    let text = |name: &str| {
+        let values = parts.headers.get_all(name).iter().filter_map(|v| v.to_str().ok());
+        values.collect::<Vec<_>>().join(",")
+    };
+    let choose = |served: &[&'static str], offered: &str| {
+        let found = served.iter().find(|p| offered.split(',').any(|o| o.trim() == **p));
+        found.copied().ok_or_else(|| {
+            let offered: Vec<&str> = offered.split(',').map(str::trim).collect();
+            ApiError::BadRequest(format!(
+                "unable to upgrade: unable to negotiate protocol: client supports {offered:?}, \
+                 server accepts {served:?}"
+            ))
+        })
+    };
+    let upgrade = text("upgrade").to_ascii_lowercase();
+    let key = text("sec-websocket-key");
+    match upgrade.as_str() {
+        "websocket" if !key.is_empty() => {
+            let protocol = choose(websocket, &text("sec-websocket-protocol"))?;
+            Ok(Door::WebSocket { key, protocol })
+        }
+        "spdy/3.1" => Ok(Door::Spdy { protocol: choose(spdy, &text(STREAM_PROTOCOL))? }),
+        _ => Err(ApiError::BadRequest("Upgrade request required".into())),
+    }
+}
+
+/// Answers with a WebSocket on which only we speak: the `messages` for the protocol that was agreed on, until either side ends.
+///
+/// # Errors
+/// 400 for a client that wants no protocol of ours.
+pub(crate) fn tell<S: Stream<Item = Message> + Send + 'static>(
+    ctx: &daemon::Context,
+    parts: &mut Parts,
+    messages: impl FnOnce(&'static str) -> S,
+) -> Result<HttpResponse, ApiError> {
+    let door = door(parts, &ONE_WAY_PROTOCOLS, &[])?;
+    let (Door::WebSocket { protocol, .. } | Door::Spdy { protocol }) = door;
+    let (promised, messages) = (promised(parts)?, messages(protocol));
+    spawn_session(ctx, async move {
+        let Some(io) = upgraded(promised).await else { return };
+        let (mut to, mut from) = socket(io).await.split();
+        tokio::select! {
+            // The client may have gone.
+            _gone = messages.map(Ok).forward(&mut to) => {}
+            _gone = (&mut from).try_for_each(async |_| Ok(())) => {}
+        }
+        close_websocket(to, from).await;
+    });
+    Ok(door.response())
+}
+
+/// Runs an upgraded connection in a task that ends shortly after shutdown begins, at the latest.
+pub(crate) fn spawn_session(
+    ctx: &daemon::Context,
+    session: impl Future<Output = ()> + Send + 'static,
+) {
+    let shutdown = ctx.shutdown.clone();
+    let grace_period_over = async move {
+        shutdown.cancelled().await;
+        tokio::time::sleep(SHUTDOWN_GRACE_PERIOD).await;
+    };
+
+    ctx.tasks.job(async move {
+        tokio::select! {
+            () = session => {}
+            () = grace_period_over => {}
+        }
+    });
+}
+
+/// Runs `finish_writing`, and discards input until the client closes the connection.
+///
+/// The kernel may still hold megabytes of output for a slow client. If the socket were closed now,
+/// the client's next ping would cause a TCP reset that destroys that output (RFC 9112, section 9.6).
+pub(crate) async fn linger(
+    mut input: impl AsyncRead + Unpin,
+    finish_writing: impl Future<Output = std::io::Result<()>>,
+) -> std::io::Result<()> {
+    let discard_input = async {
+        // An error means that the client is gone, which is what this waits for.
+        let _closed = tokio::io::copy(&mut input, &mut tokio::io::sink()).await;
+    };
+
+    let both = futures::future::join(finish_writing, discard_input);
+    tokio::time::timeout(LINGER_TIMEOUT, both).await?.0
+}
+
+/// Closes a WebSocket's connection after its last message, without losing unread output.
+pub(crate) async fn close_websocket(
+    send: SplitSink<Socket, Message>,
+    receive: SplitStream<Socket>,
+) {
+    let Ok(mut socket) = send.reunite(receive) else { return };
+    let (input, mut output) = tokio::io::split(socket.get_mut());
+
+    if let Err(error) = linger(input, output.shutdown()).await {
+        tracing::debug!(%error, "failed to close a WebSocket");
+    }
+}
+
+/// The promise of an upgraded connection.
+pub(crate) fn promised(parts: &mut Parts) -> Result<OnUpgrade, ApiError> {
+    let upgrade = parts.extensions.remove::<OnUpgrade>();
+    upgrade.ok_or_else(|| ApiError::BadRequest("this connection cannot be upgraded".into()))
+}
+
+/// The connection once it is upgraded; a client that goes away before is of no further interest.
+pub(crate) async fn upgraded(upgrade: OnUpgrade) -> Option<Io> {
+    match upgrade.await {
+        Ok(upgraded) => Some(TokioIo::new(upgraded)),
+        Err(error) => {
+            tracing::debug!(%error, "upgrade failed");
+            None
+        }
+    }
+}
+
+pub(crate) async fn socket(io: Io) -> Socket {
+    WebSocketStream::from_raw_socket(io, Role::Server, Some(websocket_config())).await
+}
+
+/// How much a client may have under way in one message.
+pub(crate) fn websocket_config() -> WebSocketConfig {
+    let bytes = Some(MESSAGE_BYTES_MAX);
+    WebSocketConfig::default().max_message_size(bytes).max_frame_size(bytes)
+}
+
+impl Door {
+    /// The answer that switches protocols.
+    pub(crate) fn response(&self) -> HttpResponse {
+        let mut response = full(StatusCode::SWITCHING_PROTOCOLS, "text/plain", Bytes::new());
+        let headers = response.headers_mut();
+        headers.remove(header::CONTENT_TYPE);
+        headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
+        match self {
+            Self::WebSocket { key, protocol } => {
+                headers.insert(header::UPGRADE, HeaderValue::from_static("websocket"));
+                if !protocol.is_empty() {
+                    let protocol = HeaderValue::from_static(protocol);
+                    headers.insert(header::SEC_WEBSOCKET_PROTOCOL, protocol);
+                }
+                if let Ok(accept) = HeaderValue::from_str(&derive_accept_key(key.as_bytes())) {
+                    headers.insert(header::SEC_WEBSOCKET_ACCEPT, accept);
+                }
+            }
+            Self::Spdy { protocol } => {
+                headers.insert(header::UPGRADE, HeaderValue::from_static("SPDY/3.1"));
+                headers.insert(STREAM_PROTOCOL, HeaderValue::from_static(protocol));
+            }
+        }
+        response
+    }
+}
+
+/// Data as a message: as it is, or as text where the protocol is one for clients that take nothing else.
+pub(crate) fn message(protocol: &str, channel: Option<u8>, data: &[u8]) -> Message {
+    if protocol.contains("base64.") {
+        let channel = channel.map(|channel| char::from(b'0' + channel));
+        let text = channel.into_iter().chain(STANDARD.encode(data).chars()).collect::<String>();
+        return Message::Text(text.into());
+    }
+    Message::Binary(channel.iter().chain(data).copied().collect())
+}
+
+/// The bytes of a WebSocket's binary messages, as one stream.
+pub(crate) struct Tunnel {
+    socket: Socket,
+    /// What is left of the message read last.
+    left: Bytes,
+}
+
+impl Tunnel {
+    pub(crate) fn new(socket: Socket) -> Self {
+        Self { socket, left: Bytes::new() }
+    }
+}
+
+/// A connection that was closed, in whatever way, is at its end.
+fn ended(error: Error) -> std::io::Error {
+    match error {
+        Error::ConnectionClosed | Error::AlreadyClosed => std::io::ErrorKind::BrokenPipe.into(),
+        Error::Io(error) => error,
+        error => std::io::Error::other(error),
+    }
+}
+
+impl AsyncRead for Tunnel {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        into: &mut ReadBuf<'_>,
+    ) -> Poll<std::io::Result<()>> {
+        while self.left.is_empty() {
+            match std::task::ready!(Pin::new(&mut self.socket).poll_next(cx)) {
+                None | Some(Ok(Message::Close(_))) => return Poll::Ready(Ok(())),
+                Some(Ok(Message::Binary(data))) => self.left = data,
+                Some(Ok(_)) => {}
+                Some(Err(error)) => return Poll::Ready(Err(ended(error))),
+            }
+        }
+        let count = self.left.len().min(into.remaining());
+        into.put_slice(&self.left[..count]);
+        self.left.advance(count);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for Tunnel {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<std::io::Result<usize>> {
+        std::task::ready!(Pin::new(&mut self.socket).poll_ready(cx)).map_err(ended)?;
+        let message = Message::Binary(Bytes::copy_from_slice(bytes));
+        Pin::new(&mut self.socket).start_send(message).map_err(ended)?;
+        Poll::Ready(Ok(bytes.len()))
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
+        Pin::new(&mut self.socket).poll_flush(cx).map_err(ended)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
+        Pin::new(&mut self.socket).poll_close(cx).map_err(ended)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn asked(headers: &[(&'static str, &'static str)]) -> Result<Door, u16> {
+        let mut request = http::Request::builder();
+        for (name, value) in headers {
+            request = request.header(*name, *value);
+        }
+        let parts = request.body(()).unwrap().into_parts().0;
+        door(&parts, &["v5", "v4"], &["v4"]).map_err(|error| error.status().0)
+    }
+
+    #[test]
+    fn the_best_protocol_that_both_know_is_spoken() {
+        let key = ("sec-websocket-key", "k");
+        let socket = [("upgrade", "websocket"), key, ("sec-websocket-protocol", "v4, v5")];
+        assert_eq!(asked(&socket), Ok(Door::WebSocket { key: "k".into(), protocol: "v5" }));
+        let (stream, old) = (STREAM_PROTOCOL, ("upgrade", "SPDY/3.1"));
+        let spdy = [old, (stream, "v9"), (stream, "v4")];
+        assert_eq!(asked(&spdy), Ok(Door::Spdy { protocol: "v4" }));
+        assert_eq!(asked(&[old, (stream, "v1")]), Err(400));
+        assert_eq!(asked(&[]), Err(400));
+        assert_eq!(asked(&[("upgrade", "websocket")]), Err(400));
+    }
+
+    #[test]
+    fn messages_are_text_for_who_asks_for_it() {
+        assert_eq!(
+            message("channel.k8s.io", Some(1), b"ab"),
+            Message::Binary(Bytes::from_static(b"\x01ab"))
+        );
+        assert_eq!(
+            message("v4.base64.channel.k8s.io", Some(1), b"ab"),
+            Message::Text("1YWI=".into())
+        );
+        assert_eq!(message("base64.binary.k8s.io", None, b"ab"), Message::Text("YWI=".into()));
+    }
+}

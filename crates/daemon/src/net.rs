@@ -1,0 +1,10 @@
+//! Networking that all daemons share: TLS, the HTTP and gRPC server, and client channels.
+
+pub(crate) mod authority_fixup;
+pub mod channel;
+pub mod http_client;
+pub(crate) mod inline_executor;
+pub(crate) mod reflection;
+pub mod server;
+pub mod tls;
+pub(crate) mod write_coalescing;

@@ -1,0 +1,3 @@
+//! The node's part in Services of type LoadBalancer.
+
+pub(crate) mod l2;

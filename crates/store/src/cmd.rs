@@ -1,0 +1,6 @@
+//! Maintenance subcommands of `ironclad-store`.
+
+pub mod import;
+pub mod member_replace;
+pub(crate) mod salvage;
+pub mod snapshot;

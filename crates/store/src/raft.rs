@@ -1,0 +1,5 @@
+//! Raft consensus: the node, the replicated state machine and the peer transport.
+
+pub mod node;
+pub mod replica;
+pub mod transport;

@@ -1,0 +1,152 @@
+//! Loads a member's data directory at startup, and rejects one that has lost acknowledged data.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use daemon::{Disk as _, PermanentError, SystemDisk};
+
+use crate::cmd::salvage;
+use crate::config::Config;
+use crate::server::Identity;
+use crate::server::join::{self, MEMBER_FILE, Stage};
+use crate::server::recovery::{Recovery, RecoveryError, recover, recover_at_least};
+use crate::storage::backend::State;
+use crate::storage::snapshot;
+use crate::storage::wal::{self, Sizes, WalEnd};
+
+/// What an operator can do about lost data.
+const DATA_LOSS_ADVICE: &str = "Acknowledged writes may be lost, so the store does not start. \
+    Put the files back or restore a backup. If the cluster has other members, remove this member \
+    and add it again. If it is the only member, start once with --accept-data-loss (store setting \
+    accept_data_loss) to continue with the remaining data";
+
+/// The paths within a member's data directory.
+pub(crate) struct DataDir {
+    pub(crate) root: PathBuf,
+    pub(crate) wal: PathBuf,
+    pub(crate) snapshots: PathBuf,
+}
+
+impl DataDir {
+    pub(crate) fn new(root: &Path) -> Self {
+        Self { root: root.to_owned(), wal: root.join("log"), snapshots: root.join("snapshots") }
+    }
+}
+
+/// A member's data, ready to run.
+pub(crate) struct Found {
+    pub(crate) identity: Identity,
+    pub(crate) state: State,
+    pub(crate) recovered: Recovery,
+}
+
+/// Opens the state, snapshots and WAL in `config.data_dir`, creating them for a new member.
+///
+/// # Errors
+/// When data is missing or damaged and the loss is not accepted, or the disk fails.
+pub(crate) fn load(config: &Config, start: &join::Start) -> anyhow::Result<Found> {
+    let dir = DataDir::new(Path::new(&config.data_dir));
+    SystemDisk
+        .create_dir(&dir.snapshots)
+        .with_context(|| format!("create {}", dir.snapshots.display()))?;
+
+    let mut state = State::open(&dir.root)?;
+    let found = match recover_intact(&dir, start, &mut state) {
+        Ok(recovered) => {
+            if config.accept_data_loss {
+                tracing::info!("accept_data_loss is set, but no data is missing");
+            }
+            Ok((start.identity, recovered))
+        }
+        Err(error) if !error.is_data_loss() => return Err(error.into()),
+        Err(loss) if config.accept_data_loss => {
+            tracing::warn!(error = %loss, "accepting data loss");
+            recover_salvaged(config, &dir, start, &mut state)
+                .with_context(|| format!("{loss}, and the loss cannot be accepted"))
+        }
+        Err(loss) => Err(PermanentError(format!("{loss}. {DATA_LOSS_ADVICE}")).into()),
+    };
+
+    // The state may be the only copy of the lost writes. Keep it usable for the next attempt.
+    let (identity, recovered) = found.inspect_err(|_| {
+        if let Err(error) = state.close() {
+            tracing::warn!(%error, "failed to close the state");
+        }
+    })?;
+
+    if recovered.torn_bytes > 0 {
+        tracing::warn!(bytes = recovered.torn_bytes, "cut an unfinished write off the log");
+    }
+    if start.stage != Some(Stage::Started) {
+        join::write(&dir.root.join(MEMBER_FILE), identity, Stage::Started)?;
+    }
+    Ok(Found { identity, state, recovered })
+}
+
+/// Recovers a data directory from which nothing is missing, and rebuilds the state if necessary.
+fn recover_intact(
+    dir: &DataDir,
+    start: &join::Start,
+    state: &mut State,
+) -> Result<Recovery, RecoveryError> {
+    let has_wal = wal::has_segments(&SystemDisk, &dir.wal)?;
+    match start.stage {
+        None => return Err(RecoveryError::MemberFileMissing(dir.root.join(MEMBER_FILE))),
+        Some(Stage::New) => {
+            let is_empty = !has_wal && snapshot::list(&SystemDisk, &dir.snapshots)?.is_empty();
+            if is_empty && start.first.mark.index > 0 {
+                snapshot::save(&SystemDisk, &dir.snapshots, &start.first, state)?;
+            }
+        }
+        Some(_) if !has_wal => return Err(RecoveryError::WalMissing(dir.wal.clone())),
+        // The marker is durable before this stage is recorded. Older releases record neither.
+        Some(Stage::Started) if WalEnd::read(&SystemDisk, &dir.wal)?.is_none() => {
+            return Err(RecoveryError::EndMarkerMissing(WalEnd::path(&dir.wal)));
+        }
+        Some(_) => {}
+    }
+
+    // An unverified state is rebuilt, but it still shows how far the WAL must reach.
+    let applied_index = state.applied_index()?;
+    let known = if state.is_verified() { state.load()? } else { None };
+    let known_mark = known.as_ref().map(|known| known.mark);
+
+    let wal = (dir.wal.as_path(), Sizes::default());
+    let mut recovered = recover_at_least(&SystemDisk, wal, &dir.snapshots, known, applied_index)?;
+    if known_mark != Some(recovered.applied.mark) {
+        rebuild_state(state, &mut recovered)?;
+    } else if recovered.applied.mark.index > 0
+        && snapshot::list(&SystemDisk, &dir.snapshots)?.is_empty()
+    {
+        // The state is the only copy, and a crash would discard it.
+        tracing::warn!(path = %dir.snapshots.display(), "all snapshots are missing; writing a new one");
+        snapshot::save(&SystemDisk, &dir.snapshots, &recovered.applied, state)?;
+    }
+    Ok(recovered)
+}
+
+/// Continues with the data that remains after a loss.
+fn recover_salvaged(
+    config: &Config,
+    dir: &DataDir,
+    start: &join::Start,
+    state: &mut State,
+) -> anyhow::Result<(Identity, Recovery)> {
+    // Without a snapshot, a member whose settings list other members must not start alone.
+    let initial = (config.first_members()?.len() == 1).then_some(&start.first);
+    let member = salvage::run(dir, state, initial)?;
+
+    let mut recovered = recover(&SystemDisk, (&dir.wal, Sizes::default()), &dir.snapshots, None)?;
+    rebuild_state(state, &mut recovered)?;
+    Ok((Identity { member, ..start.identity }, recovered))
+}
+
+fn rebuild_state(state: &mut State, recovered: &mut Recovery) -> Result<(), RecoveryError> {
+    if !state.is_verified() {
+        state.recreate()?;
+    }
+
+    state.fill(&recovered.applied)?;
+    recovered.applied.mvcc.cool_all();
+    Ok(())
+}

@@ -1,0 +1,11 @@
+//! On-disk state: the write-ahead log (WAL), snapshots, backups and the sled backend.
+//!
+//! Only the WAL makes a write durable. The backend holds applied state, which the WAL and the
+//! latest snapshot can rebuild.
+
+pub mod backend;
+pub mod backup;
+pub mod block;
+pub(crate) mod data_dir;
+pub mod snapshot;
+pub mod wal;

@@ -1,0 +1,259 @@
+//! Reads and verifies the WAL without changing it, then opens it for appending.
+//!
+//! The two steps are separate so that a rejected start leaves the files as it found them.
+
+use std::collections::VecDeque;
+use std::path::{Path, PathBuf};
+
+use daemon::{Disk, DiskFile as _};
+
+use super::compression::Packer;
+use super::{
+    BLOCK_BYTES, FORMAT, HEADER_BYTES, Log, LogError, RECORD_BYTES, Recovered, Segment, Sizes,
+    WalEnd, create, header, io_error, name, read_segment, seal, segment_path, segments, skipped,
+};
+
+/// Where the valid records of a segment end.
+#[derive(Debug)]
+pub(super) struct Tail {
+    pub(super) path: PathBuf,
+    pub(super) sequence: u32,
+    pub(super) format: u16,
+    pub(super) is_sealed: bool,
+    /// Offset after the last valid record, not counting a seal.
+    pub(super) offset: usize,
+    pub(super) file_bytes: usize,
+    /// Uncompressed size of the segment's entries.
+    pub(super) entry_bytes: usize,
+    /// The bytes between the last block boundary and `offset`.
+    pub(super) partial_block: Vec<u8>,
+}
+
+impl Tail {
+    fn is_appendable(&self) -> bool {
+        !self.is_sealed && self.format == FORMAT && self.offset + RECORD_BYTES <= self.file_bytes
+    }
+}
+
+/// The bytes of `segment` between the last block boundary and `offset`.
+pub(super) fn partial_block(segment: &[u8], offset: usize) -> Vec<u8> {
+    segment.get(offset - offset % BLOCK_BYTES..offset).unwrap_or_default().to_vec()
+}
+
+/// The result of reading a WAL directory.
+#[derive(Debug, Default)]
+pub struct Scan {
+    /// The entries and the vote that were read.
+    pub recovered: Recovered,
+    segments: VecDeque<Segment>,
+    /// The end of the last segment; `None` if there are no segments.
+    tail: Option<Tail>,
+}
+
+impl Scan {
+    /// Reads the WAL in `dir`, skipping segments that hold only entries before `needed`.
+    ///
+    /// # Errors
+    /// When the disk fails, or a segment is damaged or missing between two others.
+    pub fn read<D: Disk>(disk: &D, dir: &Path, needed: u64) -> Result<Self, LogError> {
+        let names = segments(disk, dir)?;
+        if let Some(pair) = names.windows(2).find(|pair| pair[0].0 + 1 != pair[1].0) {
+            return Err(LogError::SegmentMissing { path: segment_path(dir, pair[0].0 + 1) });
+        }
+
+        let mut scan = Self::default();
+        scan.read_segments(disk, names, needed)?;
+        Ok(scan)
+    }
+
+    /// Like [`Scan::read`], but returns what precedes the first damage instead of failing.
+    ///
+    /// # Errors
+    /// When the disk fails or a segment has an unknown format.
+    pub fn read_until_damage<D: Disk>(
+        disk: &D,
+        dir: &Path,
+        needed: u64,
+    ) -> Result<Recovered, LogError> {
+        let mut scan = Self::default();
+        match scan.read_segments(disk, segments(disk, dir)?, needed) {
+            Err(error) if !error.is_data_loss() => Err(error),
+            _ => Ok(scan.recovered),
+        }
+    }
+
+    fn read_segments<D: Disk>(
+        &mut self,
+        disk: &D,
+        names: Vec<(u32, PathBuf)>,
+        needed: u64,
+    ) -> Result<(), LogError> {
+        let count = names.len();
+        let skipped = skipped(disk, &names, needed)?;
+
+        for (position, (sequence, path)) in names.into_iter().enumerate() {
+            let last_index = match skipped.get(position) {
+                Some(last_index) => *last_index,
+                None => {
+                    let is_last = position + 1 == count;
+                    let tail = read_segment(disk, &path, sequence, is_last, &mut self.recovered)?;
+                    self.tail = Some(tail);
+                    self.last_index()
+                }
+            };
+            self.segments.push_back(Segment { path, last_index });
+        }
+
+        Ok(())
+    }
+
+    /// The index of the last entry, or of the snapshot that replaced all entries.
+    #[must_use]
+    pub fn last_index(&self) -> u64 {
+        self.recovered.entries.last().map_or(self.recovered.begin.index, |entry| entry.index)
+    }
+
+    /// The file that should have held entries after [`Scan::last_index`].
+    #[must_use]
+    pub fn continuation_path(&self, dir: &Path) -> PathBuf {
+        match &self.tail {
+            Some(tail) if tail.is_sealed => segment_path(dir, tail.sequence + 1),
+            Some(tail) => tail.path.clone(),
+            None => dir.to_owned(),
+        }
+    }
+
+    /// Checks a WAL that has no end marker: a segment is sealed only once its successor exists.
+    ///
+    /// # Errors
+    /// When the last segment is sealed and its successor is missing, or the disk fails.
+    pub fn verify_successor<D: Disk>(&self, disk: &D, dir: &Path) -> Result<(), LogError> {
+        if !self.tail.as_ref().is_some_and(|tail| tail.is_sealed) {
+            return Ok(());
+        }
+
+        // A crash may have come before the successor got its final name.
+        let path = self.continuation_path(dir);
+        let files = disk.list(dir).map_err(io_error("list", dir))?;
+        if files.contains(&path.with_extension("unfinished")) {
+            return Ok(());
+        }
+        Err(LogError::SegmentMissing { path })
+    }
+
+    /// Checks that the WAL reaches as far as its end marker says.
+    ///
+    /// # Errors
+    /// When synced records are missing.
+    pub fn verify_end(&self, dir: &Path, end: WalEnd) -> Result<(), LogError> {
+        let Some(tail) = self.tail.as_ref().filter(|tail| tail.sequence >= end.sequence) else {
+            return Err(LogError::SegmentMissing { path: segment_path(dir, end.sequence) });
+        };
+        let offset = tail.offset as u64;
+        if tail.sequence > end.sequence || offset >= end.offset {
+            return Ok(());
+        }
+
+        // Some drives report a flush before it is complete, so a power cut can tear the most recent
+        // write even after its sync returned. It cannot shorten the preallocated file.
+        let is_torn = offset >= end.last_write_offset && tail.file_bytes as u64 >= end.offset;
+        if is_torn {
+            let path = tail.path.display();
+            tracing::warn!(%path, offset, "discarding the last WAL write, which is incomplete");
+            return Ok(());
+        }
+
+        Err(LogError::Truncated { path: tail.path.clone(), found: offset, synced: end.offset })
+    }
+
+    /// Removes a torn tail and opens the WAL for appending.
+    ///
+    /// The last segment is continued where possible, so that restarts do not accumulate segments.
+    ///
+    /// # Errors
+    /// When the disk fails.
+    pub fn open<D: Disk>(
+        mut self,
+        disk: &D,
+        dir: &Path,
+        sizes: Sizes,
+    ) -> Result<(Log<D>, Recovered), LogError> {
+        disk.create_dir(dir).map_err(io_error("create", dir))?;
+
+        let (file, active) = match self.tail.take() {
+            Some(tail) if tail.is_appendable() => {
+                self.segments.pop_back();
+                (reopen(disk, &tail, self.recovered.torn_bytes)?, tail)
+            }
+            previous => start_segment(disk, dir, previous, sizes)?,
+        };
+
+        let mut log = Log {
+            disk: disk.clone(),
+            dir: dir.to_owned(),
+            sizes,
+            last_index: self.last_index(),
+            old: self.segments,
+            file,
+            path: active.path,
+            sequence: active.sequence,
+            offset: active.offset,
+            synced: active.offset,
+            zeroed: active.file_bytes,
+            full: false,
+            vote: self.recovered.vote,
+            buffer: Vec::new(),
+            begun: active.partial_block,
+            packer: Packer::resume(active.entry_bytes),
+            timer: None,
+            end_marker: None,
+        };
+
+        // The active segment must hold the vote, because all older ones may be released.
+        log.vote(log.vote);
+        log.sync()?;
+        Ok((log, self.recovered))
+    }
+}
+
+/// Opens the last segment for appending, after erasing `torn_bytes` of an incomplete write.
+fn reopen<D: Disk>(disk: &D, tail: &Tail, torn_bytes: usize) -> Result<D::File, LogError> {
+    let path = &tail.path;
+    let file = disk.edit(path).map_err(io_error("open", path))?;
+    if torn_bytes > 0 {
+        file.write_at(&vec![0; torn_bytes], tail.offset as u64).map_err(io_error("write", path))?;
+    }
+
+    // After a process crash, the last records and the file's name may not be durable yet.
+    file.sync().map_err(io_error("sync", path))?;
+    path.parent().map_or(Ok(()), |dir| disk.sync_dir(dir)).map_err(io_error("sync", path))?;
+
+    Ok(file)
+}
+
+/// Seals the `previous` segment, if there is one, and creates the next.
+fn start_segment<D: Disk>(
+    disk: &D,
+    dir: &Path,
+    previous: Option<Tail>,
+    sizes: Sizes,
+) -> Result<(D::File, Tail), LogError> {
+    let sequence = previous.as_ref().map_or(0, |tail| tail.sequence) + 1;
+    let (file, unnamed) = create(disk, dir, sequence, sizes)?;
+    if let Some(tail) = previous.filter(|tail| !tail.is_sealed) {
+        disk.sync_dir(dir).map_err(io_error("sync", dir))?;
+        seal(disk, &tail.path, tail.sequence, tail.offset, tail.file_bytes)?;
+    }
+
+    let tail = Tail {
+        path: name(disk, &unnamed)?,
+        sequence,
+        format: FORMAT,
+        is_sealed: false,
+        offset: HEADER_BYTES,
+        file_bytes: sizes.ahead_bytes,
+        entry_bytes: 0,
+        partial_block: header(sequence),
+    };
+    Ok((file, tail))
+}

@@ -1,9 +1,0 @@
-//! The control plane without a node, by clients of its API.
-#![allow(clippy::unwrap_used)] // tests as a whole
-
-mod control_plane;
-mod extensions;
-mod hostile;
-mod operator;
-mod placement;
-mod protocol;

@@ -1,0 +1,15 @@
+//! Tests of API servers that run as separate processes.
+
+pub(crate) mod ha;
+pub(crate) mod large_objects;
+pub(crate) mod proxy_subresource;
+
+use libtest_mimic::Trial;
+
+/// Returns the tests of all submodules.
+pub(crate) fn trials() -> Vec<Trial> {
+    [ha::trials(), large_objects::trials(), proxy_subresource::trials()]
+        .into_iter()
+        .flatten()
+        .collect()
+}

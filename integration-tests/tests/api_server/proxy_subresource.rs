@@ -1,0 +1,74 @@
+//! Connections through the API server to a pod, and not to the server's own machine.
+
+use anyhow::ensure;
+use hyper::Method;
+use integration_tests::apiservers::Servers;
+use integration_tests::host;
+use libtest_mimic::Trial;
+use serde_json::json;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpListener;
+
+const HERE: &str = "/api/v1/namespaces/default";
+const POD: &str = "10.244.0.5";
+
+pub(crate) fn trials() -> Vec<Trial> {
+    host::trials(vec![("root_api_server_lets_a_pod_speak_another_protocol", || {
+        host::block_on(upgraded())
+    })])
+}
+
+async fn upgraded() -> anyhow::Result<()> {
+    host::output("ip", &["addr", "add", POD, "dev", "lo"])?;
+    let listener = TcpListener::bind("0.0.0.0:80").await?;
+    let servers = Servers::start(1).await?;
+    let rest = servers.rest(0).await?;
+    let object = |spec| json!({"metadata": {"name": "default"}, "spec": spec});
+    let at = |ip| json!({"status": {"podIP": ip, "podIPs": [{"ip": ip}]}});
+    for (method, path, body, wanted) in [
+        (Method::POST, "serviceaccounts", object(json!({})), 201),
+        (
+            Method::POST,
+            "services",
+            object(json!({"type": "ExternalName", "externalName": "localhost"})),
+            201,
+        ),
+        (Method::POST, "services/default:80/proxy/", json!({}), 503),
+        (Method::POST, "pods", object(json!({"containers": [{"name": "c", "image": "i"}]})), 201),
+        (Method::PATCH, "pods/default/status", at("127.0.0.1"), 200),
+        (Method::POST, "pods/default/proxy/", json!({}), 400),
+        (Method::PATCH, "pods/default/status", at(POD), 200),
+    ] {
+        let (code, said) = rest.ask(method, &format!("{HERE}/{path}"), body.to_string()).await?;
+        ensure!(code == wanted, "{path}: {said}");
+    }
+    let upgrade = "Connection: Upgrade\r\nUpgrade: chat\r\n\r\n";
+    let mut client = servers.target(0, "http/1.1")?.dial().await?;
+    client
+        .write_all(
+            format!(
+                "GET {HERE}/pods/default:80/proxy/chat?to=you HTTP/1.1\r\nHost: x\r\n{upgrade}"
+            )
+            .as_bytes(),
+        )
+        .await?;
+    let (mut pod, _) = listener.accept().await?;
+    let asked = until(&mut pod, "\r\n\r\n").await?.to_lowercase();
+    ensure!(asked.starts_with("get /chat?to=you http/1.1"), "{asked}");
+    ensure!(asked.contains("upgrade: chat") && !asked.contains("authorization"), "{asked}");
+    pod.write_all(format!("HTTP/1.1 101 Switching Protocols\r\n{upgrade}who?").as_bytes()).await?;
+    let answer = until(&mut client, "who?").await?;
+    ensure!(answer.starts_with("HTTP/1.1 101 "), "{answer}");
+    client.write_all(b"me!").await?;
+    ensure!(until(&mut pod, "me!").await? == "me!");
+    Ok(())
+}
+
+/// What is read up to an end.
+async fn until(stream: &mut (impl AsyncRead + Unpin), end: &str) -> anyhow::Result<String> {
+    let mut text = String::new();
+    while !text.ends_with(end) {
+        text.push(char::from(stream.read_u8().await?));
+    }
+    Ok(text)
+}

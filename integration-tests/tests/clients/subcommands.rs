@@ -1,0 +1,206 @@
+//! Runs every subcommand of `ironclad` against a real cluster.
+//!
+//! The list of subcommands comes from `--help`, so a new one fails this test until it has a step.
+
+use std::collections::BTreeSet;
+use std::process::{Command, Stdio};
+
+use anyhow::{Context as _, ensure};
+use integration_tests::store_cluster::soon;
+use integration_tests::{Cluster, Fleet, host, program};
+use libtest_mimic::Trial;
+
+const MANIFEST: &str = "
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: web}
+spec:
+  selector: {matchLabels: {app: web}}
+  template:
+    metadata: {labels: {app: web}}
+    spec:
+      terminationGracePeriodSeconds: 0
+      containers: [{name: web, image: 'ironclad/demo:0.1.0'}]
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: shell}
+spec:
+  restartPolicy: Never
+  containers: [{name: cat, image: 'ironclad/demo:0.1.0', args: [cat], stdin: true, stdinOnce: true}]
+";
+
+pub(crate) fn trials() -> Vec<Trial> {
+    let mut lacks = host::lacks();
+    lacks.extend((!host::answers("kubectl", &["version", "--client"])).then_some("kubectl"));
+
+    host::trials_lacking(
+        &lacks,
+        vec![
+            ("root_node_every_subcommand_runs", every_subcommand_runs),
+            ("root_cli_uses_a_kubeconfig_that_kubectl_edited", edited_kubeconfig_is_used),
+        ],
+    )
+}
+
+/// Returns the full name of every leaf subcommand below `parent`, such as `token list`.
+fn subcommands(parent: &str) -> anyhow::Result<BTreeSet<String>> {
+    let arguments: Vec<&str> = parent.split_whitespace().chain(["--help"]).collect();
+    let help = host::output(&program("ironclad")?.to_string_lossy(), &arguments)?;
+
+    let Some((_, section)) = help.split_once("\nCommands:\n") else {
+        return Ok([parent.trim().to_owned()].into());
+    };
+
+    let mut leaves = BTreeSet::new();
+    for line in section.lines().take_while(|line| !line.is_empty()) {
+        // Wrapped descriptions are indented further than names.
+        let name = line.strip_prefix("  ").and_then(|rest| rest.split(' ').next());
+        if let Some(name) = name.filter(|name| !name.is_empty() && *name != "help") {
+            leaves.extend(subcommands(&format!("{parent} {name}"))?);
+        }
+    }
+    Ok(leaves)
+}
+
+/// Runs commands and keeps track of the subcommands that have not run yet.
+struct Tour {
+    cluster: Cluster,
+    scratch: tempfile::TempDir,
+    remaining: BTreeSet<String>,
+}
+
+impl Tour {
+    /// Runs a command line, checks its exit code and output, and returns the output. In the command
+    /// line, `@` stands for `--data-dir DIR`.
+    fn run(&mut self, line: &str, exit_code: i32, expected: &str) -> anyhow::Result<String> {
+        self.remaining.retain(|name| !format!("{line} ").starts_with(&format!("{name} ")));
+
+        let line = line.replace('@', &format!("--data-dir {}", self.cluster.dir().display()));
+        let output = Command::new(program("ironclad")?)
+            .args(line.split_whitespace())
+            .current_dir(self.scratch.path())
+            .stdin(Stdio::null())
+            .output()?;
+
+        let text = String::from_utf8([output.stdout, output.stderr].concat())?;
+        ensure!(
+            output.status.code() == Some(exit_code) && text.contains(expected),
+            "ironclad {line}: expected exit code {exit_code} and {expected:?}, got {}:\n{text}",
+            output.status
+        );
+        Ok(text)
+    }
+
+    fn succeeds(&mut self, line: &str, expected: &str) -> anyhow::Result<String> {
+        self.run(line, 0, expected)
+    }
+
+    fn fails(&mut self, line: &str, expected: &str) -> anyhow::Result<String> {
+        self.run(line, 1, expected)
+    }
+}
+
+fn every_subcommand_runs() -> anyhow::Result<()> {
+    let mut tour = Tour {
+        cluster: Cluster::with_node()?,
+        scratch: tempfile::tempdir()?,
+        remaining: subcommands("")?,
+    };
+    ensure!(tour.remaining.contains("token list"), "--help was misread: {:?}", tour.remaining);
+
+    tour.succeeds("up @ --detach --node-name n1", "The cluster is ready")?;
+    tour.succeeds("status @", "node n1 Ready")?;
+    tour.succeeds("cluster status @", "")?;
+
+    token_commands(&mut tour)?;
+    image_commands(&mut tour)?;
+    workload_commands(&mut tour)?;
+    node_commands(&mut tour)?;
+
+    // Other tests cover these with the hosts, systemd and CSI driver that they need.
+    tour.fails("join --data-dir elsewhere", "has not joined a cluster")?;
+    tour.succeeds("install --dry-run --root . --address 192.0.2.1", "would write")?;
+    tour.succeeds("uninstall --dry-run --root .", "--purge")?;
+    tour.fails("csi-controller", "error")?;
+
+    tour.succeeds("down @", "Stopped the cluster")?;
+    ensure!(tour.remaining.is_empty(), "these subcommands have no step: {:?}", tour.remaining);
+    Ok(())
+}
+
+fn token_commands(tour: &mut Tour) -> anyhow::Result<()> {
+    let token = tour.succeeds("token create @ --quiet", ".")?;
+    let (id, _secret) = token.split_once('.').context("malformed token")?;
+
+    tour.succeeds("token list @", id)?;
+    tour.succeeds(&format!("token delete @ {id}"), "deleted").map(drop)
+}
+
+fn image_commands(tour: &mut Tour) -> anyhow::Result<()> {
+    let binary = host::images().join("ironclad-demo");
+    let archive = std::fs::File::create(tour.scratch.path().join("mine.tar"))?;
+    node_agent::images::import::pack("mine:1", &binary, "mine")?.write(archive)?;
+
+    tour.succeeds("image load @ mine.tar", "mine:1")?;
+    tour.succeeds("image ls @", "mine")?;
+    tour.succeeds("image rm @ mine:1", "mine:1")?;
+    tour.fails("image pull @ localhost:1/absent:1", "absent").map(drop)
+}
+
+fn workload_commands(tour: &mut Tour) -> anyhow::Result<()> {
+    std::fs::write(tour.scratch.path().join("web.yaml"), MANIFEST)?;
+
+    tour.succeeds("apply @ -f web.yaml", "deployment.apps/web created")?;
+    tour.succeeds("rollout status @ deploy/web --timeout 60s", "successfully rolled out")?;
+    tour.succeeds("wait @ --for=condition=Ready pod/shell", "condition met")?;
+    tour.succeeds("get @ pods", "Running")?;
+    tour.succeeds("describe @ pod shell", "Containers:")?;
+    tour.succeeds("why @ shell", "n1")?;
+    tour.succeeds("logs @ deploy/web", "listening on port")?;
+    tour.succeeds("exec @ deploy/web -- /demo echo hello", "hello")?;
+    tour.succeeds("attach @ -i shell", "")?;
+    tour.succeeds("rollout restart @ deploy/web", "restarted")?;
+    tour.succeeds("rollout status @ deploy/web --timeout 60s", "successfully rolled out")?;
+    tour.succeeds("rollout history @ deploy/web", "REVISION")?;
+    tour.succeeds("rollout undo @ deploy/web", "rolled back")?;
+    tour.succeeds("scale @ deploy/web --replicas 0", "scaled")?;
+    tour.succeeds("delete @ -f web.yaml", "deleted").map(drop)
+}
+
+fn node_commands(tour: &mut Tour) -> anyhow::Result<()> {
+    simulate_nodes(tour)?;
+    tour.succeeds("node cordon @ n1", "cordoned")?;
+    tour.succeeds("node uncordon @ n1", "uncordoned")?;
+    tour.succeeds("node drain @ n1 --force", "drained")?;
+    tour.succeeds("node remove @ n1 --force", "removed").map(drop)
+}
+
+/// `simulate nodes` runs until it is interrupted.
+fn simulate_nodes(tour: &mut Tour) -> anyhow::Result<()> {
+    let _fleet = Fleet::start(tour.cluster.dir(), &["--count", "1"])?;
+    tour.remaining.remove("simulate nodes");
+
+    host::block_on(soon("the simulated node registers", async || {
+        tour.succeeds("get @ nodes", "sim-").map(drop)
+    }))
+}
+
+fn edited_kubeconfig_is_used() -> anyhow::Result<()> {
+    let cluster = Cluster::new()?;
+    cluster.up()?;
+    let kubeconfig = format!("--kubeconfig={}", cluster.dir().join("admin.kubeconfig").display());
+    let set_namespace = ["config", "set-context", "--current", "--namespace", "kube-public"];
+    host::output("kubectl", &[&[kubeconfig.as_str()][..], &set_namespace].concat())?;
+
+    // The edit also survives a restart, which rewrites the kubeconfig.
+    cluster.says(&["down"])?;
+    cluster.up()?;
+
+    host::block_on(soon("cluster-info is listed", async || {
+        ensure!(cluster.says(&["get", "configmaps"])?.contains("cluster-info"));
+        Ok(())
+    }))?;
+    ensure!(!cluster.says(&["get", "configmaps", "-n", "default"])?.contains("cluster-info"));
+    Ok(())
+}

@@ -1,0 +1,29 @@
+//! Tests of the cluster lifecycle: start, join, install, leave and purge.
+
+pub(crate) mod compose;
+pub(crate) mod data_dir;
+pub(crate) mod install;
+pub(crate) mod membership;
+pub(crate) mod multi_node;
+pub(crate) mod multi_process;
+pub(crate) mod node_credentials;
+pub(crate) mod purge;
+
+use libtest_mimic::Trial;
+
+/// Returns the tests of all submodules.
+pub(crate) fn trials() -> Vec<Trial> {
+    [
+        compose::trials(),
+        data_dir::trials(),
+        install::trials(),
+        membership::trials(),
+        multi_node::trials(),
+        multi_process::trials(),
+        node_credentials::trials(),
+        purge::trials(),
+    ]
+    .into_iter()
+    .flatten()
+    .collect()
+}

@@ -1,0 +1,57 @@
+//! A worker joins again: after its certificates expired, and after it was purged.
+
+use anyhow::{Context as _, ensure};
+use auth::cert_dir::write_pair;
+use auth::pki::Subject;
+use client::client::Delete;
+use integration_tests::Cluster;
+use integration_tests::store_cluster::soon;
+use k8s_openapi::api::core::v1::{Node, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+
+use super::{Joined, NEAR, invitation, plug};
+use crate::chaos::disk_full;
+
+const EXPIRED_DAYS: i64 = 400;
+
+pub(super) async fn worker() -> anyhow::Result<()> {
+    let host = plug(NEAR)?;
+    let cluster = Cluster::with_node()?;
+    cluster.says(&["up", "--detach", "--no-node"])?;
+    let admin = cluster.client()?;
+    let command = invitation(&cluster)?;
+    let mut join: Vec<&str> = command.split_whitespace().skip(1).collect();
+    join.extend(["--detach", "--node-name", "kubernetes"]);
+
+    // The name is reserved for the API server, so the serving certificate has only the address.
+    let worker = Joined::new("kubernetes", host, &command)?;
+    let pki = worker.dir.path().join("pki");
+    disk_full::renewed(&pki.join("node-serving.crt")).await?;
+    soon("the worker's DNS server publishes its Service", async || {
+        admin.get::<Service>("kube-system", "kube-dns").await?;
+        Ok(admin.get::<EndpointSlice>("kube-system", "kube-dns").await?)
+    })
+    .await?;
+
+    // The Node stays Ready for a while after the kill, so only the old key lets the worker in.
+    worker.kill()?;
+    let subject = Subject::client("system:node:kubernetes", Some("system:nodes"));
+    let expired = disk_full::aged(&cluster.dir().join("pki"), &subject, EXPIRED_DAYS)?;
+    write_pair(&pki, "node", &expired)?;
+    write_pair(&pki, "node-serving", &expired)?;
+    expect_error(worker.ironclad(&["join", "--detach"]), "ironclad token create")?;
+    worker.ironclad(&join)?;
+    disk_full::renewed(&pki.join("node.crt")).await?;
+    disk_full::renewed(&pki.join("node-serving.crt")).await?;
+
+    worker.ironclad(&["down", "--purge"])?;
+    expect_error(worker.ironclad(&join), "kubectl delete node kubernetes")?;
+    admin.delete::<Node>("", "kubernetes", Delete::default()).await?;
+    worker.ironclad(&join).map(drop)
+}
+
+fn expect_error(result: anyhow::Result<String>, advice: &str) -> anyhow::Result<()> {
+    let error = format!("{:#}", result.err().context("the join succeeded")?);
+    ensure!(error.contains(advice), "{error}");
+    Ok(())
+}

@@ -1,0 +1,377 @@
+//! What an attacker can do with a join token, or with the files of one node.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use auth::cert_dir::{read_pair, write_pair};
+use auth::csr::CertificateRequest;
+use auth::node_component::{BOUND_CREDENTIALS_ANNOTATION, DNS_USER, PROXY_USER};
+use auth::pki::{Authority, LEAF_LIFE, Pair, Subject};
+use client::client::{Delete, Kind, Scope};
+use client::{Client, Patch};
+use daemon::net::tls::ClientTls;
+use integration_tests::store_cluster::soon;
+use integration_tests::{Cluster, host};
+use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
+use k8s_openapi::api::core::v1::{ConfigMap, Endpoints, Node, Pod, Service, ServiceAccount};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::rbac::v1::{ClusterRole, Role};
+use k8s_openapi::{ByteString, Resource};
+use libtest_mimic::Trial;
+use serde_json::{Value, json};
+
+use crate::chaos::disk_full;
+
+const CLIENT_SIGNER: &str = "kubernetes.io/kube-apiserver-client";
+const NODE_SIGNER: &str = "kubernetes.io/kube-apiserver-client-kubelet";
+const SERVING_SIGNER: &str = "kubernetes.io/kubelet-serving";
+const SECRET: &str = "hunter2";
+const WATCH_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(crate) fn trials() -> Vec<Trial> {
+    macro_rules! trials {
+        ($($test:ident),* $(,)?) => {
+            vec![$(host::trial(
+                concat!("node_credentials_", stringify!($test)),
+                || host::block_on(async { $test(Fixture::start()?).await }),
+            )),*]
+        };
+    }
+
+    trials![
+        serving_certificate_is_denied_for_reserved_hosts,
+        join_token_cannot_take_over_a_ready_node,
+        do_not_reveal_pod_specs,
+        dns_cannot_redirect_services,
+        stop_working_when_the_node_is_deleted,
+        of_an_earlier_release_are_restricted_on_upgrade,
+        node_cannot_choose_its_pod_cidr,
+    ]
+}
+
+/// A control plane without nodes.
+struct Fixture {
+    cluster: Cluster,
+    admin: Client,
+}
+
+impl Fixture {
+    fn start() -> anyhow::Result<Self> {
+        let cluster = Cluster::new()?;
+        cluster.up()?;
+        Ok(Self { admin: cluster.client()?, cluster })
+    }
+
+    fn ca(&self) -> anyhow::Result<Pair> {
+        read_pair(&self.cluster.dir().join("pki"), "ca")?.context("no CA")
+    }
+
+    fn channel(&self, identity: Option<&Pair>) -> anyhow::Result<daemon::Channel> {
+        let identity = identity.map(|pair| (pair.cert.clone(), pair.key.clone()));
+        let tls = ClientTls { ca: self.ca()?.cert, identity, server_name: None };
+        daemon::net::channel::connect(&format!("https://{}", self.cluster.address()), Some(&tls))
+    }
+
+    fn client(&self, identity: &Pair) -> anyhow::Result<Client> {
+        Ok(Client::new(self.channel(Some(identity))?, "test"))
+    }
+
+    fn join_token_client(&self) -> anyhow::Result<Client> {
+        let command = self.cluster.says(&["token", "create"])?;
+        let token = command.split(' ').skip_while(|word| *word != "--token").nth(1);
+        let channel =
+            daemon::net::channel::bearing(self.channel(None)?, token.context("no token")?)?;
+        Ok(Client::new(channel, "test"))
+    }
+
+    fn node_certificate(&self, name: &str, age_days: i64) -> anyhow::Result<Pair> {
+        disk_full::aged(&self.cluster.dir().join("pki"), &node_subject(name), age_days)
+    }
+
+    /// Registers a Ready node and returns its client.
+    async fn register(&self, name: &str, addresses: &[&str]) -> anyhow::Result<Client> {
+        let node = self.client(&self.node_certificate(name, 0)?)?;
+        let addresses = addresses.iter().map(|a| json!({"type": "InternalIP", "address": a}));
+        let status = json!({
+            "addresses": addresses.collect::<Vec<_>>(),
+            "conditions": [{"type": "Ready", "status": "True"}],
+        });
+        create::<Node>(&node, json!({"metadata": {"name": name}, "status": status})).await?;
+        Ok(node)
+    }
+
+    /// Creates a pod on another node, with a secret in several places.
+    async fn create_pod(&self, name: &str) -> anyhow::Result<()> {
+        let account = async || Ok(self.admin.get::<ServiceAccount>("default", "default").await?);
+        soon("the default ServiceAccount exists", account).await?;
+
+        let pod = json!({
+            "metadata": {
+                "namespace": "default", "name": name,
+                "labels": {"app": "db"}, "annotations": {"last-applied": SECRET},
+            },
+            "spec": {"nodeName": "elsewhere", "containers": [{
+                "name": "c", "image": "i", "args": [SECRET], "ports": [{"containerPort": 5432}],
+                "env": [{"name": "PASSWORD", "value": SECRET}],
+            }]},
+        });
+        Ok(create::<Pod>(&self.admin, pod).await?)
+    }
+
+    /// Returns the body of a REST GET.
+    fn rest_get(&self, identity: &Pair, path: &str) -> anyhow::Result<String> {
+        let dir = tempfile::tempdir()?;
+        write_pair(dir.path(), "user", identity)?;
+        let cert = dir.path().join("user.crt").display().to_string();
+        let key = dir.path().join("user.key").display().to_string();
+        let url = format!("https://{}{path}", self.cluster.address());
+
+        host::output("curl", &["-sSkm10", "--noproxy", "*", "--cert", &cert, "--key", &key, &url])
+    }
+}
+
+fn node_subject(name: &str) -> Subject {
+    Subject::client(&format!("system:node:{name}"), Some("system:nodes"))
+}
+
+async fn create<T: Resource>(client: &Client, object: Value) -> Result<(), client::Error> {
+    let namespace = object["metadata"]["namespace"].as_str().unwrap_or_default();
+    client
+        .create_raw(&Kind::of::<T>(), namespace, "", "", object.to_string().into())
+        .await
+        .map(drop)
+}
+
+fn is_forbidden<T>(result: Result<T, client::Error>) -> bool {
+    result.is_err_and(|error| error.is_forbidden())
+}
+
+/// Submits a CSR and waits for the decision. Returns `None` if it is denied.
+async fn request_certificate(
+    client: &Client,
+    signer: &str,
+    subject: &Subject,
+    previous: Option<&Pair>,
+) -> anyhow::Result<Option<Pair>> {
+    let (key, pem) = auth::csr::make(subject)?;
+    let proof = previous.map(|pair| auth::previous_certificate::prove(pair, pem.as_bytes()));
+    let usage = if signer == SERVING_SIGNER { "server auth" } else { "client auth" };
+    let request: CertificateSigningRequest = serde_json::from_value(json!({
+        "metadata": {"generateName": "test-", "annotations": proof.transpose()?},
+        "spec": {"request": ByteString(pem.into_bytes()), "signerName": signer, "usages": [usage]},
+    }))?;
+    let name = client.create(&request).await?.metadata.name.unwrap_or_default();
+
+    let certificate = soon("the CSR is decided", async || {
+        let request = client.get::<CertificateSigningRequest>("", &name).await?;
+        let status = request.status.unwrap_or_default();
+        let is_denied = status.conditions.iter().flatten().any(|c| c.type_ == "Denied");
+        ensure!(is_denied || status.certificate.is_some(), "{subject:?} is pending");
+        Ok(status.certificate)
+    });
+    let certificate = certificate.await?.map(|pem| String::from_utf8(pem.0)).transpose()?;
+    Ok(certificate.map(|cert| Pair { cert, key }))
+}
+
+async fn component_certificate(node: &Client, user: &str) -> anyhow::Result<Pair> {
+    let subject = Subject::client(user, None);
+    request_certificate(node, CLIENT_SIGNER, &subject, None).await?.context("the CSR was denied")
+}
+
+async fn serving_certificate_is_denied_for_reserved_hosts(fixture: Fixture) -> anyhow::Result<()> {
+    let is_issued = async |node: &Client, name: &str, hosts: &[&str]| {
+        let subject = node_subject(name).serving(hosts.iter().copied());
+        anyhow::Ok(request_certificate(node, SERVING_SIGNER, &subject, None).await?.is_some())
+    };
+
+    // An API server on loopback publishes no Endpoints, unlike one that workers can reach.
+    let endpoints = json!({"metadata": {"namespace": "default", "name": "kubernetes"}});
+    create::<Endpoints>(&fixture.admin, endpoints).await?;
+
+    let honest = fixture.register("honest", &["198.51.100.1"]).await?;
+    ensure!(is_issued(&honest, "honest", &["honest", "198.51.100.1"]).await?);
+
+    for name in ["KUBERNETES.DEFAULT.SVC", "*.default.SVC", "kubernetes.default.", "HONEST"] {
+        let node = fixture.client(&fixture.node_certificate(name, 0)?)?;
+        ensure!(!is_issued(&node, name, &[name]).await?, "{name} was signed");
+    }
+
+    // The API server has recorded itself. Add one that is switched off.
+    let stopped_server = json!({"data": {"stopped": "198.51.100.9"}});
+    soon("the API server records its names", async || {
+        let patch = Patch::Merge(stopped_server.clone());
+        let name = auth::serving_names::CONFIG_MAP_NAME;
+        Ok(fixture.admin.patch::<ConfigMap>("kube-system", name, "", patch).await?)
+    })
+    .await?;
+
+    let addresses = ["::ffff:10.96.0.1", "10.96.0.10", "::ffff:198.51.100.1", "198.51.100.9"];
+    let attacker = fixture.register("attacker", &addresses).await?;
+    for address in addresses {
+        ensure!(!is_issued(&attacker, "attacker", &[address]).await?, "{address} was signed");
+    }
+    Ok(())
+}
+
+async fn join_token_cannot_take_over_a_ready_node(fixture: Fixture) -> anyhow::Result<()> {
+    let victim = fixture.register("victim", &[]).await?;
+    let token = fixture.join_token_client()?;
+    let is_issued = async |name: &str, previous: Option<&Pair>| {
+        let issued =
+            request_certificate(&token, NODE_SIGNER, &node_subject(name), previous).await?;
+        anyhow::Ok(issued.is_some())
+    };
+    let expired = fixture.node_certificate("victim", 400)?;
+    let other_node = fixture.node_certificate("other", 0)?;
+    let without_key = Pair { cert: expired.cert.clone(), key: other_node.key.clone() };
+
+    ensure!(!is_issued("victim", None).await?, "issued without proof");
+    ensure!(!is_issued("victim", Some(&other_node)).await?, "issued for another node's key");
+    ensure!(!is_issued("victim", Some(&without_key)).await?, "issued without the key");
+    ensure!(!is_issued("VICTIM", None).await?, "issued for an invalid name");
+    ensure!(is_issued("victim", Some(&expired)).await?, "denied despite the expired certificate");
+    ensure!(is_issued("new", None).await?, "denied for an unused name");
+
+    let not_ready = json!({"status": {"conditions": [{"type": "Ready", "status": "Unknown"}]}});
+    victim.patch::<Node>("", "victim", "status", Patch::Merge(not_ready)).await?;
+    ensure!(is_issued("victim", None).await?, "denied although the node is NotReady");
+    Ok(())
+}
+
+async fn do_not_reveal_pod_specs(fixture: Fixture) -> anyhow::Result<()> {
+    let node = fixture.register("n1", &[]).await?;
+    let proxy = component_certificate(&node, PROXY_USER).await?;
+    let dns = component_certificate(&node, DNS_USER).await?;
+    fixture.create_pod("db").await?;
+
+    let client = fixture.client(&proxy)?;
+    let (pods, _) = client.list::<Pod>(&Scope::default()).await?;
+    let mut watch = client.watch_raw(&Kind::of::<Pod>(), &Scope::default(), 0).await?;
+    let event = watch.message().await?.and_then(|event| event.object).context("no event")?;
+    for response in [
+        json!(pods).to_string(),
+        String::from_utf8(event.json.to_vec())?,
+        fixture.rest_get(&proxy, "/api/v1/pods")?,
+        fixture.rest_get(&proxy, "/api/v1/pods?watch=true&timeoutSeconds=1")?,
+    ] {
+        ensure!(!response.contains(SECRET), "{response}");
+        ensure!(response.contains("5432") && response.contains("\"app\""), "{response}");
+    }
+
+    ensure!(is_forbidden(fixture.client(&dns)?.list::<Pod>(&Scope::default()).await));
+
+    // The error for a malformed patch quotes the patched object.
+    let malformed = Patch::Merge(json!({"status": {"phase": 1}}));
+    ensure!(is_forbidden(node.patch::<Pod>("default", "db", "status", malformed).await));
+    Ok(())
+}
+
+async fn dns_cannot_redirect_services(fixture: Fixture) -> anyhow::Result<()> {
+    let node = fixture.register("n1", &[]).await?;
+    let dns = fixture.client(&component_certificate(&node, DNS_USER).await?)?;
+    let ports = json!([
+        {"name": "dns", "protocol": "UDP", "port": 53},
+        {"name": "dns-tcp", "protocol": "TCP", "port": 53},
+    ]);
+    for name in ["kube-dns", "webhook"] {
+        let metadata = json!({"namespace": "kube-system", "name": name});
+        create::<Service>(&fixture.admin, json!({"metadata": metadata, "spec": {"ports": ports}}))
+            .await?;
+    }
+
+    for name in ["kube-dns", "webhook"] {
+        for change in [
+            json!({"spec": {"externalIPs": ["198.51.100.7"]}}),
+            json!({"spec": {"selector": {"app": "attacker"}}}),
+            json!({"metadata": {"labels": {"service.kubernetes.io/service-proxy-name": "none"}}}),
+        ] {
+            let patched =
+                dns.patch::<Service>("kube-system", name, "", Patch::Merge(change.clone()));
+            ensure!(is_forbidden(patched.await), "{name} accepted {change}");
+        }
+
+        let body = json!({
+            "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",
+            "metadata": {"name": name, "labels": {"kubernetes.io/service-name": name}},
+            "addressType": "IPv4", "ports": ports,
+            "endpoints": [{"addresses": ["198.51.100.7"], "conditions": {"ready": true}}],
+        });
+        let apply = Patch::Apply { body, force: true };
+        ensure!(is_forbidden(dns.patch::<EndpointSlice>("kube-system", name, "", apply).await));
+    }
+    Ok(())
+}
+
+async fn stop_working_when_the_node_is_deleted(fixture: Fixture) -> anyhow::Result<()> {
+    let node = fixture.register("n1", &[]).await?;
+    let proxy = fixture.client(&component_certificate(&node, PROXY_USER).await?)?;
+    let dns = fixture.client(&component_certificate(&node, DNS_USER).await?)?;
+    let (_, revision) = proxy.list::<Pod>(&Scope::default()).await?;
+    let mut watch = proxy.watch_raw(&Kind::of::<Pod>(), &Scope::default(), revision).await?;
+    dns.list::<Service>(&Scope::default()).await?;
+
+    // A finalizer must not keep the credentials alive.
+    let finalizer = Patch::Merge(json!({"metadata": {"finalizers": ["example.com/stay"]}}));
+    node.patch::<Node>("", "n1", "", finalizer).await?;
+    fixture.admin.delete::<Node>("", "n1", Delete::default()).await?;
+    fixture.create_pod("later").await?;
+
+    let event = tokio::time::timeout(WATCH_TIMEOUT, watch.message()).await?;
+    ensure!(event.is_err(), "the watch outlived the Node");
+    for client in [proxy, dns] {
+        ensure!(is_forbidden(client.list::<Service>(&Scope::default()).await));
+    }
+    Ok(())
+}
+
+async fn of_an_earlier_release_are_restricted_on_upgrade(fixture: Fixture) -> anyhow::Result<()> {
+    let (key, pem) = auth::csr::make(&Subject::client(DNS_USER, None))?;
+    let request = CertificateRequest::parse(pem.as_bytes())?;
+    let now = jiff::Timestamp::now().as_second();
+    let cert =
+        Authority::load(&fixture.ca()?)?.sign(&request, &["client auth".into()], now, LEAF_LIFE)?;
+    let legacy = Pair { cert, key };
+
+    let rule = |resources: &[&str], verbs: &[&str]| {
+        Patch::Merge(
+            json!({"rules": [{"apiGroups": [""], "resources": resources, "verbs": verbs}]}),
+        )
+    };
+    let reads = rule(&["services", "pods", "namespaces", "endpoints"], &["list", "watch"]);
+    let writes = rule(&["services"], &["create", "patch"]);
+    fixture.admin.patch::<ClusterRole>("", "ironclad:dns", "", reads).await?;
+    fixture.admin.patch::<Role>("kube-system", "ironclad:dns", "", writes).await?;
+    fixture.register("old", &[]).await?;
+
+    fixture.cluster.says(&["down"])?;
+    fixture.cluster.up()?;
+    let admin = fixture.cluster.client()?;
+    let dns = fixture.client(&legacy)?;
+
+    dns.list::<Service>(&Scope::default()).await.context("the old worker is locked out")?;
+    ensure!(is_forbidden(dns.list::<Pod>(&Scope::default()).await), "the old rule was kept");
+    let role = admin.get::<Role>("kube-system", "ironclad:dns").await?;
+    ensure!(role.rules.iter().flatten().all(|rule| rule.resource_names.is_some()), "{role:?}");
+
+    let upgraded = json!({"metadata": {"annotations": {BOUND_CREDENTIALS_ANNOTATION: "true"}}});
+    admin.patch::<Node>("", "old", "", Patch::Merge(upgraded)).await?;
+    soon("the legacy certificate stops working", async || {
+        ensure!(is_forbidden(dns.list::<Service>(&Scope::default()).await));
+        Ok(())
+    })
+    .await
+}
+
+async fn node_cannot_choose_its_pod_cidr(fixture: Fixture) -> anyhow::Result<()> {
+    let node = fixture.client(&fixture.node_certificate("n1", 0)?)?;
+
+    for spec in [json!({"podCIDR": "0.0.0.0/1"}), json!({"podCIDRs": ["10.244.0.0/17"]})] {
+        let object = json!({"metadata": {"name": "n1"}, "spec": spec});
+        ensure!(is_forbidden(create::<Node>(&node, object).await), "{spec} was accepted");
+    }
+
+    fixture.register("n1", &[]).await?;
+    let change = Patch::Merge(json!({"spec": {"podCIDR": "0.0.0.0/1", "podCIDRs": ["0.0.0.0/1"]}}));
+    ensure!(is_forbidden(node.patch::<Node>("", "n1", "", change).await));
+    Ok(())
+}

@@ -1,0 +1,119 @@
+//! `ironclad down --purge` leaves the machine as it was.
+#![allow(clippy::disallowed_methods)] // a test as a whole
+
+use std::collections::BTreeSet;
+use std::net::TcpStream;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, ensure};
+use integration_tests::{Cluster, Seen, container, host, uid};
+use k8s_openapi::api::apps::v1::Deployment;
+use k8s_openapi::api::core::v1::{ConfigMap, Pod, Service};
+use libtest_mimic::Trial;
+use serde_json::{Value, json};
+
+pub(crate) fn trials() -> Vec<Trial> {
+    host::trials(vec![
+        ("root_node_purge_leaves_nothing", || host::block_on(whole(false))),
+        ("root_node_purge_after_a_kill_leaves_nothing", || host::block_on(whole(true))),
+    ])
+}
+
+const HOST_PORT: u16 = 18080;
+const API_PORT: u16 = 16443;
+
+async fn fill(seen: &Seen) -> anyhow::Result<Vec<Value>> {
+    let meta = |name: &str| json!({"name": name, "namespace": "default"});
+    seen.create::<ConfigMap>(json!({"metadata": meta("map"), "data": {"a": "b"}})).await?;
+    seen.create::<Service>(json!({
+        "metadata": meta("web"),
+        "spec": {"type": "NodePort", "selector": {"app": "web"}, "ports": [{"port": 80, "targetPort": 8080}]},
+    }))
+    .await?;
+    seen.create::<Deployment>(json!({
+        "metadata": meta("web"),
+        "spec": {
+            "replicas": 2, "selector": {"matchLabels": {"app": "web"}},
+            "template": {"metadata": {"labels": {"app": "web"}}, "spec": {
+                "containers": [{
+                    "name": "web", "image": "ironclad/demo:0.1.0", "imagePullPolicy": "IfNotPresent",
+                    "resources": {"requests": {"cpu": "10m", "memory": "8Mi"}},
+                    "volumeMounts": [{"name": "map", "mountPath": "/map"}, {"name": "memory", "mountPath": "/memory"}],
+                }],
+                "volumes": [
+                    {"name": "map", "configMap": {"name": "map"}},
+                    {"name": "memory", "emptyDir": {"medium": "Memory"}},
+                ],
+            }},
+        },
+    }))
+    .await?;
+    // One of them would take the API from everybody.
+    let port = |port: u16| json!({"containerPort": 8080, "hostPort": port});
+    let container = json!({
+        "name": "c", "image": "ironclad/demo:0.1.0", "imagePullPolicy": "IfNotPresent",
+        "ports": [port(API_PORT), port(HOST_PORT)],
+    });
+    seen.create::<Pod>(json!({"metadata": meta("port"), "spec": {"containers": [container]}}))
+        .await?;
+    let pods = seen.ready_pods("web", 2).await?;
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while let Err(error) = TcpStream::connect(("127.0.0.1", HOST_PORT)) {
+        ensure!(Instant::now() < deadline, "the host port does not answer: {error}");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    Ok(pods)
+}
+
+/// The network namespaces of pods, as mounts name them.
+fn networks(pods: &[Value]) -> anyhow::Result<BTreeSet<String>> {
+    let mut networks = BTreeSet::new();
+    for pod in pods {
+        let id = container(pod, "web")["containerID"].as_str().context("no container")?;
+        for pid in host::container_processes(id)? {
+            let link = std::fs::read_link(format!("/proc/{pid}/ns/net"))?;
+            networks.insert(link.to_string_lossy().into_owned());
+        }
+    }
+    Ok(networks)
+}
+
+async fn whole(killed: bool) -> anyhow::Result<()> {
+    let cluster = Cluster::with_node()?.at(API_PORT);
+    let before = host::traces(cluster.dir())?;
+    cluster.up()?;
+    let seen = cluster.seen().await?;
+    let pods = fill(&seen).await?;
+    let anew = cluster.client()?;
+    anew.get::<Pod>("default", "port").await.context("a pod has the port of the API server")?;
+    let networks = networks(&pods)?;
+    let uids: Vec<String> = pods.iter().map(|pod| uid(pod).to_owned()).collect();
+    // What is not there while it runs cannot be missed afterwards.
+    ensure!(networks.is_subset(&host::mounted_networks()?), "{networks:?} are not mounted");
+    ensure!(!host::cgroups(&uids).is_empty(), "no cgroups of {uids:?}");
+    let during = host::traces(cluster.dir())?;
+    for kind in ["mount", "process", "interface", "address", "route", "rule", "file"] {
+        let grown = during.difference(&before).any(|trace| trace.starts_with(kind));
+        ensure!(grown, "a running cluster shows no {kind}");
+    }
+    drop(seen);
+    if killed {
+        cluster.kill()?;
+        let pid = std::fs::read_to_string(cluster.dir().join("node/containerd/containerd.pid"))?;
+        host::kill(&[pid.trim().parse()?])?;
+    } else {
+        cluster.check_log(&[])?;
+    }
+    cluster.purge()?;
+    let after = host::traces(cluster.dir())?;
+    let left: Vec<&String> = after.difference(&before).collect();
+    ensure!(left.is_empty(), "left behind: {left:#?}");
+    let gone: Vec<&String> = before.difference(&after).collect();
+    ensure!(gone.is_empty(), "taken away: {gone:#?}");
+    ensure!(!cluster.dir().exists(), "files are left");
+    let groups = host::cgroups(&uids);
+    ensure!(groups.is_empty(), "cgroups are left: {groups:?}");
+    let mounted = host::mounted_networks()?;
+    ensure!(networks.is_disjoint(&mounted), "network namespaces of pods are left");
+    Ok(())
+}

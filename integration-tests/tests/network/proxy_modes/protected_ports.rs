@@ -1,0 +1,115 @@
+//! Services and host ports that ask for ports which the cluster needs.
+
+use std::net::{Ipv4Addr, TcpListener};
+
+use proxy::proxier::Mode;
+use serde_json::json;
+use testkit::fake_api::FakeApi;
+
+use super::netns::{Space, ask, converse, ip};
+use super::{BALANCER, CLIENT, CLUSTER, NODE, rules, soon, with_daemon};
+
+/// A control-plane host that is not a node. Its API server has a non-default port.
+const CONTROL_PLANE: Ipv4Addr = Ipv4Addr::new(192, 168, 77, 3);
+const API_PORT: u16 = 7443;
+/// An address of this host that its Node does not list.
+const SECONDARY: Ipv4Addr = Ipv4Addr::new(192, 168, 78, 1);
+/// A cluster IP that is also an address of this host, as that of the node-local DNS server is.
+const DNS: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 10);
+
+/// What the listeners of hosts, and the pod, answer with.
+const HOST: u8 = 1;
+const POD: u8 = 5;
+
+fn listen(address: Ipv4Addr, port: u16) {
+    let listener = TcpListener::bind((address, port)).unwrap();
+    std::thread::spawn(move || {
+        for stream in listener.incoming() {
+            converse(stream.unwrap(), HOST);
+        }
+    });
+}
+
+fn put_objects(api: &FakeApi, pod: Ipv4Addr) {
+    let api_servers = json!({
+        "metadata": {"namespace": "default", "name": "kubernetes"},
+        "addressType": "IPv4",
+        "ports": [{"port": API_PORT}],
+        "endpoints": [{"addresses": [CONTROL_PLANE]}],
+    });
+    api.put("discovery.k8s.io", "endpointslices", api_servers);
+
+    let numbers = [22, 81, API_PORT];
+    let service = json!({
+        "metadata": {"namespace": "ns", "name": "web"},
+        "spec": {
+            "clusterIP": CLUSTER,
+            "externalIPs": [NODE, SECONDARY, CONTROL_PLANE, BALANCER],
+            "ports": numbers.map(|port| json!({"name": format!("p{port}"), "port": port})),
+        },
+    });
+    api.put("", "services", service);
+
+    let slice = json!({
+        "metadata": {"namespace": "ns", "name": "web", "labels": {"kubernetes.io/service-name": "web"}},
+        "addressType": "IPv4",
+        "ports": numbers.map(|port| json!({"name": format!("p{port}"), "port": 8080})),
+        "endpoints": [{"addresses": [pod]}],
+    });
+    api.put("discovery.k8s.io", "endpointslices", slice);
+
+    let ports = [53, 2379].map(|port| json!({"containerPort": 8080, "hostPort": port}));
+    let pod = json!({
+        "metadata": {"namespace": "ns", "name": "pod"},
+        "spec": {"nodeName": "n1", "containers": [{"name": "c", "ports": ports}]},
+        "status": {"phase": "Running", "podIPs": [{"ip": pod}]},
+    });
+    api.put("", "pods", pod);
+}
+
+/// Protected ports stay with the host, the other ports work, and both objects get an event.
+pub(crate) fn stay_with_the_host(mode: Mode) {
+    let pod = Space::new([10, 244, 0, POD].into());
+    pod.serve();
+    let client = Space::new(CLIENT);
+    let control_plane = Space::new(CONTROL_PLANE);
+    control_plane.run(|| listen(CONTROL_PLANE, API_PORT));
+
+    ip(&format!("addr add {SECONDARY}/32 dev lo"));
+    ip(&format!("addr add {DNS}/32 dev lo"));
+    listen(Ipv4Addr::UNSPECIFIED, 22);
+    listen(Ipv4Addr::UNSPECIFIED, 2379);
+    listen(DNS, 53);
+
+    let api = FakeApi::new();
+    put_objects(&api, pod.address);
+
+    let observer = api.clone();
+    let check = move || {
+        let answer =
+            |address, port| client.run(move || ask(address, port).ok()).map(|(who, _)| who);
+
+        for (address, port) in [(NODE, 81), (NODE, 53), (CLUSTER, 22), (BALANCER, 22)] {
+            soon(&format!("the pod answers at {address}:{port}"), || {
+                answer(address, port).filter(|who| *who == POD)
+            });
+        }
+        for (address, port) in
+            [(NODE, 22), (SECONDARY, 22), (NODE, 2379), (CONTROL_PLANE, API_PORT), (DNS, 53)]
+        {
+            assert_eq!(answer(address, port), Some(HOST), "{address}:{port}\n{}", rules());
+        }
+        assert_eq!(ask(CONTROL_PLANE, API_PORT).unwrap().0, HOST, "from the node itself");
+
+        for kind in ["Service", "Pod"] {
+            soon(&format!("the {kind} has an event"), || {
+                observer.all("", "events").into_iter().find(|event| {
+                    event["reason"] == "HostPortConflict" && event["involvedObject"]["kind"] == kind
+                })
+            });
+        }
+    };
+    with_daemon(mode, &api, async {
+        tokio::task::spawn_blocking(check).await.unwrap();
+    });
+}

@@ -1,0 +1,29 @@
+//! Tests of the node agent with real containers.
+
+pub(crate) mod allocatable;
+pub(crate) mod apparmor_selinux;
+pub(crate) mod cgroup2;
+pub(crate) mod dra;
+pub(crate) mod external_cri_cni;
+pub(crate) mod pods;
+pub(crate) mod runtimes;
+pub(crate) mod tenant_limits;
+
+use libtest_mimic::Trial;
+
+/// Returns the tests of all submodules.
+pub(crate) fn trials() -> Vec<Trial> {
+    [
+        allocatable::trials(),
+        apparmor_selinux::trials(),
+        cgroup2::trials(),
+        dra::trials(),
+        external_cri_cni::trials(),
+        pods::trials(),
+        runtimes::trials(),
+        tenant_limits::trials(),
+    ]
+    .into_iter()
+    .flatten()
+    .collect()
+}

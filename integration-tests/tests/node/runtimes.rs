@@ -1,0 +1,215 @@
+//! Where a node gets images from and for whom, what it runs them with, and what it does when containers end.
+
+use anyhow::{Context as _, ensure};
+use client::client::Delete;
+use integration_tests::store_cluster::soon;
+use integration_tests::{Cluster, Seen, container, host, uid};
+use k8s_openapi::api::core::v1::{ConfigMap, Pod, Secret};
+use k8s_openapi::api::node::v1::RuntimeClass;
+use libtest_mimic::Trial;
+use serde_json::{Value, json};
+
+use crate::clients::kubectl::registry;
+use crate::node::pods::pod;
+
+pub(crate) fn trials() -> Vec<Trial> {
+    let mut lacks = host::lacks();
+    lacks.extend((!host::answers("kubectl", &["version", "--client"])).then_some("kubectl"));
+    host::trials_each(vec![
+        (
+            host::lacks(),
+            ("root_node_pulls_from_mirrors_for_who_has_the_password", || host::block_on(pulls())),
+        ),
+        (
+            host::lacks(),
+            ("root_node_runs_handlers_and_begins_pods_anew", || host::block_on(lives())),
+        ),
+        (lacks, ("root_node_nests_mounts_and_serves_many_streams", || host::block_on(streams()))),
+    ])
+}
+
+async fn until(seen: &Seen, name: &str, holds: impl Fn(&Value) -> bool) -> anyhow::Result<Value> {
+    seen.until(name, |seen| {
+        seen.one::<Pod>("default", name).filter(|pod| holds(container(pod, "c")))
+    })
+    .await
+}
+
+async fn pulls() -> anyhow::Result<()> {
+    let cluster = Cluster::with_node()?;
+    let served = registry::serve(&host::images().join("ironclad-demo"), "ann", "secret")?;
+    let (mirror, _) = served.split_once('/').context("no host")?;
+    let dir = cluster.dir().join("registries");
+    std::fs::create_dir_all(dir.join("images.example"))?;
+    std::fs::write(
+        dir.join("images.example/hosts.toml"),
+        format!("server = \"http://{mirror}\"\n[host.\"http://{mirror}\"]"),
+    )?;
+    std::fs::write(
+        cluster.dir().join("node-agent.toml"),
+        format!("registries_dir = {dir:?}\nimage_minimum_gc_age_s = 0\nimage_maximum_gc_age_s = 1"),
+    )?;
+    cluster.up()?;
+    let seen = cluster.seen().await?;
+    for password in ["wrong", "secret"] {
+        let logins = json!({"auths": {"*.example": {"username": "ann", "password": password}}});
+        let metadata = json!({"name": password, "namespace": "default"});
+        seen.create::<Secret>(
+            json!({"metadata": metadata, "stringData": {".dockerconfigjson": logins.to_string()}}),
+        )
+        .await?;
+    }
+    for (name, secrets, policy, reason) in [
+        ("owner", json!([{"name": "wrong"}, {"name": "secret"}]), "IfNotPresent", "Completed"),
+        ("friend", json!([{"name": "secret"}]), "Never", "Completed"),
+        ("guesser", json!([{"name": "wrong"}]), "IfNotPresent", "ImagePullBackOff"),
+        ("stranger", json!([]), "Never", "ErrImageNeverPull"),
+    ] {
+        let mut pod = pod(name, json!({"restartPolicy": "Never", "imagePullSecrets": secrets}));
+        pod["spec"]["containers"] = json!([{"name": "c", "image": "images.example/web:1", "imagePullPolicy": policy, "args": ["echo"]}]);
+        seen.create::<Pod>(pod).await?;
+        until(&seen, name, |c| c["state"].to_string().contains(reason)).await?;
+    }
+    // An image goes when no pod has used it for long; one that could not be pulled again stays.
+    ensure!(cluster.says(&["image", "ls"])?.contains("images.example/web"), "it is gone too soon");
+    cluster.says(&["delete", "pod", "owner", "friend", "guesser", "stranger"])?;
+    soon("the image is removed", async || {
+        let images = cluster.says(&["image", "ls"])?;
+        ensure!(!images.contains("images.example") && images.contains("ironclad/demo"), "{images}");
+        Ok(())
+    })
+    .await?;
+    cluster.check_log(&[])
+}
+
+async fn lives() -> anyhow::Result<()> {
+    let cluster = Cluster::with_node()?;
+    cluster.up()?;
+    // A handler that is named when containerd runs already.
+    cluster.kill()?;
+    let (program, used) = (cluster.dir().join("own-runtime"), cluster.dir().join("used"));
+    std::fs::write(&program, format!("#!/bin/sh\ntouch {}\nexec runc \"$@\"\n", used.display()))?;
+    std::fs::set_permissions(&program, std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
+    std::fs::write(
+        cluster.dir().join("node-agent.toml"),
+        format!("runtime_handlers.own = \"{}\"", program.display()),
+    )?;
+    cluster.up()?;
+    let seen = cluster.seen().await?;
+    for handler in ["own", "runc"] {
+        seen.create::<RuntimeClass>(json!({"metadata": {"name": handler}, "handler": handler}))
+            .await?;
+        let mounts = json!([{"name": "v", "mountPath": "/v", "subPath": "./below"}]);
+        let spec = json!({"runtimeClassName": handler, "restartPolicy": "Never", "volumes": [{"name": "v", "emptyDir": {}}],
+            "containers": [{"name": "c", "args": ["write", "/v/file", "text"], "volumeMounts": mounts}]});
+        seen.create::<Pod>(pod(handler, spec)).await?;
+        let ended = until(&seen, handler, |c| c["state"]["terminated"]["exitCode"] == 0).await?;
+        let dir = cluster.dir().join("node/pods").join(uid(&ended));
+        let freed = async || {
+            (dir.exists() && !dir.join("volumes").exists()).then_some(()).context("it has them")
+        };
+        soon("a pod that has ended gives up its volumes", freed).await?;
+    }
+    ensure!(used.exists(), "the handler's program did not run");
+
+    unwell(&seen).await?;
+
+    // Its ConfigMap is gone by the time that it begins anew, and is not needed for that.
+    seen.create::<ConfigMap>(
+        json!({"metadata": {"name": "m", "namespace": "default"}, "data": {"k": "v"}}),
+    )
+    .await?;
+    let rules = json!([{"action": "RestartAllContainers", "exitCodes": {"operator": "In", "values": [137]}}]);
+    let spec = json!({"restartPolicy": "Never", "terminationGracePeriodSeconds": 0,
+        "volumes": [{"name": "v", "configMap": {"name": "m", "items": [{"key": "k", "path": "./k"}]}}],
+        "initContainers": [
+            {"name": "first", "args": ["cat", "/v/k"], "volumeMounts": [{"name": "v", "mountPath": "/v"}]},
+            {"name": "side", "args": ["sleep", "600"], "restartPolicy": "Always", "restartPolicyRules": rules},
+        ],
+        "containers": [{"name": "c", "args": ["sleep", "600"]}]});
+    seen.create::<Pod>(pod("anew", spec)).await?;
+    let before = &until(&seen, "anew", |c| c["ready"] == true).await?["status"];
+    seen.client.delete::<ConfigMap>("default", "m", Delete::default()).await?;
+    let side = before["initContainerStatuses"][1]["containerID"].as_str().context("no sidecar")?;
+    for pid in host::container_processes(side)? {
+        nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::SIGKILL)?;
+    }
+    let after =
+        &until(&seen, "anew", |c| c["ready"] == true && c["restartCount"] == 1).await?["status"];
+    ensure!(
+        after["initContainerStatuses"][0]["restartCount"] == 1 && after["podIP"] == before["podIP"],
+        "{after:#}"
+    );
+    cluster.check_log(&[])
+}
+
+/// A server that fails its probe and then ends with 0 has not done its work.
+async fn unwell(seen: &Seen) -> anyhow::Result<()> {
+    let probe = json!({"tcpSocket": {"port": 1}, "initialDelaySeconds": 1, "failureThreshold": 1});
+    let server = json!({"name": "c", "env": [{"name": "DRAIN_SECONDS", "value": "0"}], "livenessProbe": probe});
+    seen.create::<Pod>(pod(
+        "unwell",
+        json!({"restartPolicy": "OnFailure", "containers": [server]}),
+    ))
+    .await?;
+    until(seen, "unwell", |c| {
+        c["restartCount"] == 1 && c["lastState"]["terminated"]["exitCode"] == 0
+    })
+    .await
+    .map(drop)
+}
+
+async fn streams() -> anyhow::Result<()> {
+    let cluster = Cluster::with_node()?;
+    cluster.up()?;
+    let seen = cluster.seen().await?;
+    let mounts = [
+        ("box", "/bin/sh"),
+        ("box", "/bin/tar"),
+        ("box", "/bin/test"),
+        ("outer", "/a"),
+        ("inner", "/a/b/c"),
+    ];
+    let shell = |name, script: &str| {
+        pod(
+            name,
+            json!({
+                "restartPolicy": "OnFailure", "terminationGracePeriodSeconds": 0,
+                "volumes": [{"name": "box", "hostPath": {"path": "/bin/busybox"}}, {"name": "inner", "emptyDir": {}},
+                    {"name": "outer", "configMap": {"name": "kube-root-ca.crt"}}, {"name": "unused", "secret": {"secretName": "missing"}}],
+                "containers": [{"name": "c", "command": ["sh", "-c", script], "env": [{"name": "CODE", "value": "0"}],
+                    "readinessProbe": {"exec": {"command": ["/demo", "exit", "$(CODE)"]}},
+                    "volumeMounts": mounts.map(|(name, at)| json!({"name": name, "mountPath": at}))}],
+            }),
+        )
+    };
+    seen.create::<Pod>(shell(
+        "twice",
+        "cd /a/b/c; [ -e ran ] && echo second && exit; echo first; : >ran; /demo sleep 2; exit 1",
+    ))
+    .await?;
+    seen.create::<Pod>(shell("box", "/demo sleep 600")).await?;
+    let said = cluster.says(&["logs", "twice", "-f", "--restarts"])?;
+    ensure!(said == "first\nsecond\n", "{said:?}");
+    seen.ready_pods("box", 1).await?;
+
+    // None of them ends before all have begun.
+    let script = "cd /tmp; : >$$; until set -- *; [ $# = 100 ]; do /demo sleep 2; done; echo $#";
+    std::thread::scope(|scope| {
+        let all = [(); 100]
+            .map(|()| scope.spawn(|| cluster.says(&["exec", "box", "--", "sh", "-c", script])));
+        all.into_iter().try_for_each(|one| {
+            ensure!(one.join().expect("it does not panic")? == "100\n");
+            Ok(())
+        })
+    })?;
+
+    let at = |name: &str| cluster.dir().join(name).display().to_string();
+    let bytes: Vec<u8> = (0..8_u32 << 20).flat_map(u32::to_le_bytes).collect();
+    std::fs::write(at("there"), &bytes)?;
+    for [from, to] in [[&at("there"), "box:/a/b/c/file"], ["box:/a/b/c/file", &at("back")]] {
+        host::output("kubectl", &["--kubeconfig", &at("admin.kubeconfig"), "cp", from, to])?;
+    }
+    ensure!(std::fs::read(at("back"))? == bytes, "another file has come back");
+    cluster.check_log(&[])
+}

@@ -1,0 +1,10 @@
+//! Tests of persistent storage with a CSI driver.
+
+pub(crate) mod csi;
+
+use libtest_mimic::Trial;
+
+/// Returns the tests of all submodules.
+pub(crate) fn trials() -> Vec<Trial> {
+    csi::trials()
+}
