@@ -21,7 +21,7 @@ POST pods {metadata: {name: a}, spec: {$takes {cpu: 5}}}]}}
 let why "~0/3 nodes are available: 1 node(s) had untolerated taint(s), 2 Insufficient cpu."
 soon GET pods/a -> 200 {status: {conditions: [{type: PodScheduled, reason: Unschedulable, message: $why}]}}
 soon GET events -> 200 {items: [{reason: FailedScheduling, message: $why}, "..."]}
-RUN ironclad why pod/a -> 0 ["~is nowhere", "~taint {gpu", "~ask for 1 less cpu", "..."]
+RUN ironclad why pod/a -> 0 ["~is unschedulable", "~taint {gpu", "~reduce the cpu request by 1", "..."]
 
 ## A gated pod waits until its gates are gone
 POST pods {metadata: {name: a}, spec: {$c, schedulingGates: [{name: g}]}}

@@ -1,0 +1,91 @@
+#!/bin/sh
+# Measures the Ingress controller beside Debian's nginx as a reverse proxy: in turns, in front of the same pod, on all cores.
+# usage: ingress.sh DIRECTORY_OF_RELEASE_BINARIES [SECONDS_EACH] [ROUNDS]
+# Prints the rows of a table: server; load; requests a second; median and p99; processor time of the proxy for one request.
+# Each is the median of the rounds: the pace of a machine changes more from second to second than the two differ.
+set -eu
+bin=$1 seconds=${2:-2} rounds=${3:-9} port=26080
+here=$(cd "$(dirname "$0")/../../crates/ingress" && pwd)
+cert=$here/tests/shop.crt key=$here/tests/shop.key
+data=$(mktemp -d)
+pids=''
+trap 'for pid in $pids; do kill "$pid" 2>/dev/null || true; wait "$pid" 2>/dev/null || true; done; rm -rf "$data"' EXIT
+
+text=$(head -c 1024 /dev/zero | tr '\0' x)
+common="daemon off; error_log $data/error.log; events { worker_connections 4096; }"
+paths="access_log off; client_body_temp_path $data/t1; proxy_temp_path $data/t2; fastcgi_temp_path $data/t3; uwsgi_temp_path $data/t4; scgi_temp_path $data/t5;"
+cat >"$data/pod.conf" <<END
+pid $data/pod.pid; worker_processes 1; $common
+http { $paths keepalive_requests 1000000; server { listen 127.0.0.1:$port; location / { return 200 "$text"; } } }
+END
+cat >"$data/nginx.conf" <<END
+pid $data/nginx.pid; worker_processes auto; $common
+http {
+    $paths keepalive_requests 1000000;
+    upstream pods { server 127.0.0.1:$port; keepalive 256; keepalive_requests 1000000; }
+    server {
+        listen 127.0.0.1:$((port + 1));
+        listen 127.0.0.1:$((port + 2)) ssl;
+        ssl_protocols TLSv1.3; # as ours
+        ssl_certificate $cert; ssl_certificate_key $key;
+        location / {
+            proxy_pass http://pods; proxy_http_version 1.1; proxy_set_header Connection "";
+            proxy_set_header Host \$host; proxy_set_header X-Real-IP \$remote_addr;
+            proxy_set_header X-Forwarded-For \$remote_addr; proxy_set_header X-Forwarded-Proto \$scheme;
+            proxy_set_header X-Forwarded-Host \$http_host; # as ours
+        }
+    }
+}
+END
+nginx -c "$data/pod.conf" &
+pids="$pids $!"
+nginx -c "$data/nginx.conf" &
+nginx=$!
+"$bin/examples/serve_ingress" 127.0.0.1:$((port + 3)) 127.0.0.1:$((port + 4)) $port "$cert" "$key" &
+ours=$!
+pids="$pids $nginx $ours"
+for n in 1 2 3 4; do
+    tries=0
+    until curl -sko /dev/null "http$([ $((n % 2)) = 1 ] || echo s)://localhost:$((port + n))/"; do
+        tries=$((tries + 1))
+        [ $tries -lt 100 ]
+        sleep 0.1
+    done
+done
+
+# Processor time of a server and its workers so far, in ticks.
+ticks() {
+    # shellcheck disable=SC2046 # one word for each
+    cat "/proc/$1/stat" $(pgrep -P "$1" | sed 's|.*|/proc/&/stat|') | awk '{ sum += $14 + $15 } END { print sum }'
+}
+
+measure() {
+    name=$1 pid=$2 url=$3
+    before=$(ticks "$pid")
+    wrk --latency -t 1 -c "$connections" -d "$seconds" "$url" >"$data/said"
+    after=$(ticks "$pid")
+    if grep -E 'Non-2xx|Socket errors' "$data/said"; then exit 1; fi
+    awk -v ticks=$((after - before)) -v hz="$(getconf CLK_TCK)" '
+        function ms(time) { return time * (time ~ /us/ ? 0.001 : time ~ /ms/ ? 1 : 1000) }
+        / 50% / { half = ms($2) } / 99% / { most = ms($2) } /requests in/ { done = $1 } /Requests\/sec/ { rate = $2 }
+        END { printf "%d %.2f %.2f %.1f\n", rate, half, most, ticks / hz / done * 1e6 }' "$data/said" >>"$data/$name.rounds"
+}
+
+# median SERVER COLUMN
+median() {
+    cut -d ' ' -f "$2" "$data/$1.rounds" | sort -n | sed -n "$(((rounds + 1) / 2))p"
+}
+
+for load in 'HTTP, 64 connections:64:http:1' 'HTTPS, 64 connections:64:https:2' 'HTTP, 1 connection:1:http:1'; do
+    IFS=: read -r label connections scheme offset <<END
+$load
+END
+    for _ in $(seq "$rounds"); do
+        measure nginx "$nginx" "$scheme://localhost:$((port + offset))/"
+        measure ironclad "$ours" "$scheme://localhost:$((port + offset + 2))/"
+    done
+    for name in nginx ironclad; do
+        echo "| $name | $label | $(median $name 1) | $(median $name 2) ms | $(median $name 3) ms | $(median $name 4) us |"
+    done
+    rm "$data"/*.rounds
+done
